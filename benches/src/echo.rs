@@ -1,7 +1,9 @@
-//! The raw wire: the least a write could cost that is acknowledged from the other host's memory.
+//! The raw network baseline: the minimum cost of a write that is acknowledged from the other host's
+//! memory.
 //!
-//! The client sends a header and 4 KiB, the server writes them at the same place of its own file and answers with
-//! eight bytes. No FUSE, no order between objects, no encryption, no bookkeeping.
+//! The client sends a header and 4 KiB. The server writes them at the same offset of its own file
+//! and responds with eight bytes. There is no FUSE, ordering between objects, encryption or
+//! bookkeeping.
 
 use crate::hosts::Host;
 use crate::process::{Server, Signal};
@@ -14,62 +16,62 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// First argument of the echo process.
+/// The first argument that starts this program as the echo server.
 pub const ECHO: &str = "__echo";
-/// Where it listens on its host.
+/// The port on which the echo server listens.
 pub const PORT: u16 = 7499;
-const HEADER: usize = 16;
-/// Largest payload of one message.
-const PAYLOAD: usize = 128 * 1024;
-const PATIENCE: Duration = Duration::from_secs(30);
+const HEADER_LEN: usize = 16;
+/// The maximum payload of one message, in bytes.
+const MAX_PAYLOAD: usize = 128 * 1024;
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The process on the other host.
-pub struct Echo {
+/// The echo server process on the secondary's host.
+pub struct EchoServer {
     _server: Server,
 }
 
-impl Echo {
-    /// Starts the server on host B, writing to `file`.
-    pub fn start(host: &Host, log: PathBuf, file: &Path) -> Result<Echo> {
+impl EchoServer {
+    /// Starts the server on `host`. It writes to `file`.
+    pub fn start(host: &Host, log: PathBuf, file: &Path) -> Result<EchoServer> {
         let exe = std::env::current_exe()?;
-        let at = host.at(PORT).to_string();
+        let address = host.socket_addr(PORT).to_string();
         let server = host.inside(|| {
             Server::start(
                 "the echo server",
-                Command::new(exe).arg(ECHO).arg(at).arg(file),
+                Command::new(exe).arg(ECHO).arg(address).arg(file),
                 log,
                 Signal::TERM,
             )
         })?;
-        server.wait_for("ready line", PATIENCE, |line| line == "ready")?;
-        Ok(Echo { _server: server })
+        server.wait_for("ready line", TIMEOUT, |line| line == "ready")?;
+        Ok(EchoServer { _server: server })
     }
 }
 
-/// One connection to an echo server.
-pub struct Wire {
+/// A client connection to an echo server.
+pub struct EchoClient {
     stream: TcpStream,
     message: Vec<u8>,
 }
 
-impl Wire {
+impl EchoClient {
     /// Connects from `host` to `to`.
-    pub fn connect(host: &Host, to: SocketAddr) -> Result<Wire> {
+    pub fn connect(host: &Host, to: SocketAddr) -> Result<EchoClient> {
         let stream = host
             .inside(|| TcpStream::connect(to).with_context(|| format!("cannot connect to {to}")))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        Ok(Wire {
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        Ok(EchoClient {
             stream,
             message: Vec::new(),
         })
     }
 
-    /// Has `data` written remotely at `offset` and waits until that is done.
+    /// Writes `data` at `offset` of the server's file and waits for the acknowledgement.
     pub fn write(&mut self, data: &[u8], offset: u64) -> Result<()> {
         ensure!(
-            data.len() <= PAYLOAD,
-            "{} bytes are more than a message may carry",
+            data.len() <= MAX_PAYLOAD,
+            "{} bytes exceed the maximum payload of a message",
             data.len()
         );
         self.message.clear();
@@ -83,10 +85,10 @@ impl Wire {
     }
 }
 
-/// The echo process: serves every connection by a thread until it is ended.
+/// Runs the echo server, with one thread per connection, until the process is terminated.
 pub fn serve(args: &[String]) -> Result<()> {
     let [listen, path] = args else {
-        anyhow::bail!("an echo process wants an address and a file")
+        anyhow::bail!("the echo server requires an address and a file")
     };
     let file = OpenOptions::new()
         .write(true)
@@ -99,7 +101,7 @@ pub fn serve(args: &[String]) -> Result<()> {
     for stream in listener.incoming() {
         let (stream, file) = (stream?, file.try_clone()?);
         std::thread::spawn(move || {
-            if let Err(error) = answer(stream, &file) {
+            if let Err(error) = serve_connection(stream, &file) {
                 eprintln!("echo: {error}");
             }
         });
@@ -107,34 +109,34 @@ pub fn serve(args: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn answer(mut stream: TcpStream, file: &File) -> Result<()> {
+fn serve_connection(mut stream: TcpStream, file: &File) -> Result<()> {
     stream.set_nodelay(true)?;
-    let mut buffer = vec![0; HEADER + PAYLOAD];
+    let mut buffer = vec![0; HEADER_LEN + MAX_PAYLOAD];
     loop {
-        let mut have = 0;
-        let mut want = HEADER;
-        while have < want {
-            match stream.read(&mut buffer[have..]) {
+        let mut received = 0;
+        let mut expected = HEADER_LEN;
+        while received < expected {
+            match stream.read(&mut buffer[received..]) {
                 Ok(0) => return Ok(()),
-                Ok(n) => have += n,
+                Ok(n) => received += n,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error.into()),
             }
-            if have >= HEADER {
-                want = HEADER + usize::try_from(word(&buffer, 8))?;
+            if received >= HEADER_LEN {
+                expected = HEADER_LEN + usize::try_from(read_u64(&buffer, 8))?;
                 ensure!(
-                    want <= buffer.len(),
-                    "a message of {want} bytes is too long"
+                    expected <= buffer.len(),
+                    "a message of {expected} bytes is too long"
                 );
             }
         }
-        file.write_all_at(&buffer[HEADER..want], word(&buffer, 0))?;
+        file.write_all_at(&buffer[HEADER_LEN..expected], read_u64(&buffer, 0))?;
         stream.write_all(&[1; 8])?;
     }
 }
 
-fn word(buffer: &[u8], at: usize) -> u64 {
+fn read_u64(buffer: &[u8], offset: usize) -> u64 {
     let mut bytes = [0; 8];
-    bytes.copy_from_slice(&buffer[at..at + 8]);
+    bytes.copy_from_slice(&buffer[offset..offset + 8]);
     u64::from_le_bytes(bytes)
 }

@@ -1,8 +1,10 @@
-//! Two hosts on this machine: network namespaces without names, joined by a veth pair.
+//! Two simulated hosts on this machine: anonymous network namespaces that are joined by a veth
+//! pair.
 //!
-//! A longer way between them: [`Relay`] relays TCP in user space and holds every byte back for half a round trip. Chunks are stamped when
-//! they arrive and passed on when they are due, so throughput does not suffer from the delay (up to the bound of what is in flight) and
-//! order is kept. The delay can be changed while connections are open.
+//! To simulate distance, [`Relay`] forwards TCP in user space and delays every byte by half a round
+//! trip. Chunks are timestamped on arrival and forwarded when due. Their order is preserved, and
+//! the delay does not limit throughput up to the in-flight limit. It can be changed while
+//! connections are open.
 
 use anyhow::{Context, Result};
 use std::io::{Read, Write};
@@ -18,36 +20,37 @@ use testbed::net::Namespace;
 const A: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const B: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 
-/// One host's network.
+/// The network namespace and address of one host.
 #[derive(Clone, Debug)]
 pub struct Host {
     net: Namespace,
     ip: Ipv4Addr,
 }
 
-/// The primary's and the secondary's host.
+/// The hosts of the primary and the secondary.
 #[derive(Debug)]
 pub struct Hosts {
-    /// Runs what the application uses.
+    /// The primary's host, where the application runs.
     pub a: Host,
-    /// Runs the replica.
+    /// The secondary's host.
     pub b: Host,
 }
 
 impl Host {
-    /// Address of this host at `port`.
-    pub fn at(&self, port: u16) -> SocketAddr {
+    /// Returns the socket address of `port` on this host.
+    pub fn socket_addr(&self, port: u16) -> SocketAddr {
         SocketAddr::new(IpAddr::V4(self.ip), port)
     }
 
-    /// Runs `work` on this host's network: sockets it opens and processes it starts stay there.
+    /// Runs `work` in this host's network namespace. The sockets and processes that it creates stay
+    /// there.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         self.net.inside(work)?
     }
 }
 
 impl Hosts {
-    /// Two fresh hosts that see each other and nothing else.
+    /// Creates two hosts that are connected only to each other.
     pub fn new() -> Result<Hosts> {
         let (a, b) = (
             Host {
@@ -64,23 +67,23 @@ impl Hosts {
     }
 }
 
-/// Runs a command to its end and gives its output; its error output is in the error.
+/// Runs a command and returns its stdout. On failure, the error contains its stderr.
 pub fn run(command: &mut Command) -> Result<String> {
     Ok(testbed::run(command, "")?)
 }
 
-const CHUNK: usize = 64 * 1024;
-/// Chunks under way in one direction: 64 MiB at most.
-const IN_FLIGHT: usize = 1024;
+const CHUNK_SIZE: usize = 64 * 1024;
+/// The maximum number of chunks in flight in one direction (64 MiB).
+const MAX_CHUNKS_IN_FLIGHT: usize = 1024;
 
-/// Accepts on one address, connects to another; stops accepting with this value.
+/// A TCP relay with an adjustable delay. Dropping it stops accepting connections.
 pub struct Relay {
     listener: Arc<TcpListener>,
     one_way_nanos: Arc<AtomicU64>,
 }
 
 impl Relay {
-    /// Relays what connects to `listen` on `host` to `to`, without delay until one is set.
+    /// Starts relaying connections from `listen` on `host` to `to`, initially without delay.
     pub fn start(host: &Host, listen: SocketAddr, to: SocketAddr) -> Result<Relay> {
         let bind =
             || TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"));
@@ -88,8 +91,8 @@ impl Relay {
         let one_way_nanos = Arc::new(AtomicU64::new(0));
         let (accepting, delay) = (Arc::clone(&listener), Arc::clone(&one_way_nanos));
         host.inside(|| {
-            // A thread stays in the namespace of the one that started it.
-            std::thread::spawn(move || accept(&accepting, to, &delay));
+            // A thread inherits the network namespace of the thread that spawns it.
+            std::thread::spawn(move || accept_connections(&accepting, to, &delay));
             Ok(())
         })?;
         Ok(Relay {
@@ -98,7 +101,7 @@ impl Relay {
         })
     }
 
-    /// Sets the round trip that the relay adds.
+    /// Sets the round-trip time that the relay adds.
     pub fn set_round_trip(&self, round_trip: Duration) {
         let nanos = u64::try_from((round_trip / 2).as_nanos()).unwrap_or(u64::MAX);
         self.one_way_nanos.store(nanos, Ordering::Relaxed);
@@ -107,36 +110,42 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // Wakes the accepting thread; its connections end with their ends.
+        // Wake the accepting thread. Existing connections continue until their endpoints close
+        // them.
         let _ = rustix::net::shutdown(&*self.listener, rustix::net::Shutdown::Both);
     }
 }
 
-fn accept(listener: &TcpListener, to: SocketAddr, delay: &Arc<AtomicU64>) {
+fn accept_connections(listener: &TcpListener, to: SocketAddr, delay: &Arc<AtomicU64>) {
     while let Ok((near, _)) = listener.accept() {
-        // A server that is not there yet looks like a refused connection: the near end is closed.
+        // If the server is not listening yet, close the client's connection, which resembles a
+        // refusal.
         let Ok(far) = TcpStream::connect(to) else {
             continue;
         };
-        if let Err(error) = carry(near, far, delay) {
+        if let Err(error) = relay_connection(near, far, delay) {
             eprintln!("relay: {error}");
         }
     }
 }
 
-fn carry(near: TcpStream, far: TcpStream, delay: &Arc<AtomicU64>) -> std::io::Result<()> {
+fn relay_connection(
+    near: TcpStream,
+    far: TcpStream,
+    delay: &Arc<AtomicU64>,
+) -> std::io::Result<()> {
     for (from, to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
         from.set_nodelay(true)?;
-        let (sender, receiver) = sync_channel(IN_FLIGHT);
+        let (sender, receiver) = sync_channel(MAX_CHUNKS_IN_FLIGHT);
         let delay = Arc::clone(delay);
-        std::thread::spawn(move || take_in(from, &sender, &delay));
-        std::thread::spawn(move || pass_on(to, &receiver));
+        std::thread::spawn(move || read_chunks(from, &sender, &delay));
+        std::thread::spawn(move || forward_chunks(to, &receiver));
     }
     Ok(())
 }
 
-fn take_in(mut from: TcpStream, sender: &SyncSender<(Instant, Vec<u8>)>, delay: &AtomicU64) {
-    let mut buffer = vec![0; CHUNK];
+fn read_chunks(mut from: TcpStream, sender: &SyncSender<(Instant, Vec<u8>)>, delay: &AtomicU64) {
+    let mut buffer = vec![0; CHUNK_SIZE];
     while let Ok(n @ 1..) = from.read(&mut buffer) {
         let due = Instant::now() + Duration::from_nanos(delay.load(Ordering::Relaxed));
         if sender.send((due, buffer[..n].to_vec())).is_err() {
@@ -145,8 +154,8 @@ fn take_in(mut from: TcpStream, sender: &SyncSender<(Instant, Vec<u8>)>, delay: 
     }
 }
 
-fn pass_on(mut to: TcpStream, receiver: &Receiver<(Instant, Vec<u8>)>) {
-    // The default slack of 50 µs would be added to every delay.
+fn forward_chunks(mut to: TcpStream, receiver: &Receiver<(Instant, Vec<u8>)>) {
+    // The default timer slack of 50 µs would be added to every delay.
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
     for (due, bytes) in receiver {
         let wait = due.saturating_duration_since(Instant::now());

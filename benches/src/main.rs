@@ -1,4 +1,5 @@
-//! Measures understudy against the plain directory, the floor and its peers; see README.md.
+//! Benchmarks understudy against a plain directory, a computed lower bound and comparable products;
+//! see README.md.
 
 mod echo;
 mod hosts;
@@ -16,12 +17,12 @@ use anyhow::{Context, Result, bail};
 use clap::Parser;
 use loads::Load;
 use options::Options;
-use rig::Setting;
+use rig::RunSettings;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    match start() {
+    match dispatch() {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             eprintln!("benches: {error:#}");
@@ -30,12 +31,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// The same program is the outer process, the inner one that measures, the echo server, and what acts inside hosts.
-fn start() -> Result<u8> {
+/// Dispatches on the first argument. This executable is also the sandboxed process that measures,
+/// the echo server, and the helper inside simulated hosts.
+fn dispatch() -> Result<u8> {
     let args: Vec<String> = std::env::args().collect();
     match args.get(1).map(String::as_str) {
         Some(echo::ECHO) => echo::serve(&args[2..]).map(|()| 0),
-        // Of the hosts with daemons: see `tests::hand`.
+        // Subcommands for the simulated hosts of cluster benchmarks, implemented by the `tests`
+        // library.
         Some("init" | "till") => {
             tests::hand::run(&args[1..].iter().map(String::as_str).collect::<Vec<_>>());
             Ok(0)
@@ -43,53 +46,53 @@ fn start() -> Result<u8> {
         Some(sandbox::INNER) => {
             let data = args
                 .get(2)
-                .context("the inner process wants its data directory")?;
+                .context("the inner process requires a data directory")?;
             let options = Options::parse_from(args.iter().take(1).chain(args.iter().skip(3)));
-            inner(Path::new(data), options)
+            run_inner(Path::new(data), options)
         }
-        _ => outer(Options::parse()),
+        _ => run_outer(Options::parse()),
     }
 }
 
-fn outer(options: Options) -> Result<u8> {
+fn run_outer(options: Options) -> Result<u8> {
     if options.names.iter().any(|name| name == "list") {
-        return list().map(|()| 0);
+        return list_benchmarks().map(|()| 0);
     }
-    let loads = chosen(&options.names)?;
+    let loads = select_benchmarks(&options.names)?;
     let needs_engine = loads
         .iter()
         .filter(|(_, load)| !load.needs().no_engines || load.needs().daemons)
         .any(|(_, load)| {
             load.columns()
                 .iter()
-                .any(|column| column.needs_engine() && options.wants(*column))
+                .any(|column| column.needs_engine() && options.includes_column(*column))
         });
-    let binary = binary(&options)?;
+    let binary = binary_path(&options)?;
     if needs_engine && !binary.exists() {
         bail!(
-            "{} is not there: `cargo build --release`, or leave out its columns by --columns",
+            "{} does not exist; run `cargo build --release`, or exclude its columns with --columns",
             binary.display()
         );
     }
     let dir = match &options.dir {
         Some(dir) => dir.clone(),
-        None => beside("../bench-data")?,
+        None => relative_to_exe("../bench-data")?,
     };
     sandbox::run_inside(&dir, &std::path::absolute(binary)?)
 }
 
-fn inner(data: &Path, mut options: Options) -> Result<u8> {
+fn run_inner(data: &Path, mut options: Options) -> Result<u8> {
     options.json = options.json.map(std::path::absolute).transpose()?;
-    let binary = std::path::absolute(binary(&options)?)?;
+    let binary = std::path::absolute(binary_path(&options)?)?;
     let exe = std::env::current_exe()?;
     let mut needed = vec![binary.as_path(), exe.as_path()];
     needed.extend(options.json.as_deref());
     let base = sandbox::enter(data, &needed)?;
-    let machine = report::Machine::new(); // counts the processors before they are restricted
-    let _held = sandbox::set_regime(options.regime)?;
+    let machine = report::Machine::new(); // Count the CPUs before the affinity is restricted.
+    let _regime_guard = sandbox::set_regime(options.regime)?;
     measure_all(
         &machine,
-        &Setting {
+        &RunSettings {
             base,
             options,
             binary,
@@ -97,18 +100,18 @@ fn inner(data: &Path, mut options: Options) -> Result<u8> {
     )
 }
 
-fn measure_all(machine: &report::Machine, setting: &Setting) -> Result<u8> {
-    report::show(&machine.heading(setting))?;
+fn measure_all(machine: &report::Machine, setting: &RunSettings) -> Result<u8> {
+    report::print(&machine.heading(setting))?;
     let mut benches = Vec::new();
     let mut code = 0;
-    for (name, mut load) in chosen(&setting.options.names)? {
-        if report::columns(load.as_ref(), setting).is_empty() {
-            eprintln!("{name}: has none of the chosen columns");
+    for (name, mut load) in select_benchmarks(&setting.options.names)? {
+        if report::selected_columns(load.as_ref(), setting).is_empty() {
+            eprintln!("{name}: skipped, because it has none of the selected columns");
             continue;
         }
         match report::measure(name, load.as_mut(), setting) {
             Ok(series) => {
-                report::show(&report::table(name, load.as_ref(), &series, setting))?;
+                report::print(&report::format_table(name, load.as_ref(), &series, setting))?;
                 benches.push(report::bench_json(name, load.as_ref(), &series, setting));
             }
             Err(error) => {
@@ -125,39 +128,39 @@ fn measure_all(machine: &report::Machine, setting: &Setting) -> Result<u8> {
     Ok(code)
 }
 
-/// The benches that were named, in the order of `all`.
-fn chosen(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load>)>> {
+/// Returns the benchmarks selected by `names`, in the order of `all`.
+fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load>)>> {
     let loads = loads::all();
     for name in names {
-        if name != "all" && !loads.iter().any(|(known, _)| known == name) {
-            bail!("no bench is called `{name}`: `list` shows them");
+        if name != "all" && !loads.iter().any(|(candidate, _)| candidate == name) {
+            bail!("unknown benchmark `{name}`; `list` shows the available ones");
         }
     }
-    let wanted = |known: &str| names.iter().any(|name| name == known || name == "all");
+    let is_selected = |candidate: &str| names.iter().any(|name| name == candidate || name == "all");
     Ok(loads
         .into_iter()
-        .filter(|(known, _)| wanted(known))
+        .filter(|(candidate, _)| is_selected(candidate))
         .collect())
 }
 
-fn list() -> Result<()> {
+fn list_benchmarks() -> Result<()> {
     loads::all()
         .iter()
-        .try_for_each(|(name, load)| report::show(&format!("{name:<12} {}\n", load.about())))
+        .try_for_each(|(name, load)| report::print(&format!("{name:<12} {}\n", load.description())))
 }
 
-fn binary(options: &Options) -> Result<PathBuf> {
+fn binary_path(options: &Options) -> Result<PathBuf> {
     options
         .binary
         .clone()
-        .map_or_else(|| beside("understudy"), Ok)
+        .map_or_else(|| relative_to_exe("understudy"), Ok)
 }
 
-/// A path relative to this program's own directory.
-fn beside(path: &str) -> Result<PathBuf> {
+/// Resolves `path` relative to the directory of this executable.
+fn relative_to_exe(path: &str) -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
     Ok(exe
         .parent()
-        .context("this program lies in no directory")?
+        .context("the executable's path has no parent directory")?
         .join(path))
 }

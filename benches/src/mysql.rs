@@ -82,7 +82,7 @@ impl Database {
         replica.sql(&format!(
             "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '{}', SOURCE_PORT = {PORT}, \
              SOURCE_USER = 'replica'; START REPLICA;",
-            a.at(PORT).ip()
+            a.socket_addr(PORT).ip()
         ))?;
         wait_until("the replica to connect semisynchronously", || {
             Ok(source.status("Rpl_semi_sync_source_clients")? == "1")

@@ -1,37 +1,40 @@
-//! The command line.
+//! Command-line options.
 
 use clap::{Parser, ValueEnum};
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// How the processors are treated while measuring: the same code differs by a factor of five between them.
+/// The CPU configuration during a measurement. Results for the same code differ by a factor of five
+/// between regimes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Regime {
-    /// Nothing is changed: an idle processor halts, and waking it costs tens of microseconds on virtual machines.
+    /// Change nothing. Idle CPUs halt, and waking one costs tens of microseconds on a virtual
+    /// machine.
     #[default]
     AsIs,
-    /// `/dev/cpu_dma_latency` is held at 0 for every column, and ours is started with `--low-latency`.
+    /// Hold `/dev/cpu_dma_latency` at 0 for every column, and start understudy with
+    /// `--low-latency`.
     LowLatency,
-    /// Everything, servers included, is pinned to one processor.
+    /// Pin everything, including the servers, to one CPU.
     OneCpu,
 }
 
-/// What is measured side by side.
+/// A configuration that is measured alongside the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Column {
-    /// The directory of the file system beneath.
+    /// A directory on the backing file system.
     Plain,
-    /// Our FUSE layer with neither replication nor journal.
+    /// The FUSE layer without replication or activity log.
     Fuse,
-    /// What the hardware gives without us: the wire's round trip, two flushes in parallel.
+    /// The bare hardware: a network round trip, or two parallel flushes.
     Raw,
-    /// FUSE alone and raw put together: what cannot be undercut. Computed.
+    /// The lower bound, computed from `fuse` and `raw`.
     Floor,
     /// `understudy mount` and `understudy receive`.
     Ours,
-    /// The same with the binary of `--before`.
+    /// `ours` with the binary of `--before`.
     Before,
     /// `ours` with `ack = fsync`.
     Fsync,
@@ -48,7 +51,7 @@ pub enum Column {
 }
 
 impl Column {
-    /// As in tables and JSON.
+    /// Returns the name that is used in tables and JSON.
     pub fn name(self) -> &'static str {
         match self {
             Column::Plain => "plain",
@@ -66,7 +69,7 @@ impl Column {
         }
     }
 
-    /// Whether the understudy binary is needed.
+    /// Returns true if the column needs the understudy binary.
     pub fn needs_engine(self) -> bool {
         !matches!(
             self,
@@ -84,35 +87,39 @@ impl Column {
     }
 }
 
-/// Measures understudy against the plain directory, the floor and its peers, in one interleaved run.
+/// Benchmark understudy against a plain directory, a computed lower bound and comparable products,
+/// in one interleaved run.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "benches")]
 pub struct Options {
-    /// Benches to run; `all` for every one, `list` to see them.
+    /// Benchmarks to run; `all` runs every one, and `list` prints their names.
     #[arg(required = true)]
     pub names: Vec<String>,
-    /// Rounds; every round measures all columns once, in rotating order. Default: 5, `failover` 50 and 3 with --quick.
+    /// Number of rounds. Each round measures every column once, in rotating order. Default: 5; for
+    /// `failover`, 50, or 3 with --quick.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: Option<u32>,
-    /// Write the figures of every round here as JSON.
+    /// Write the results of every round to this file as JSON.
     #[arg(long)]
     pub json: Option<PathBuf>,
-    /// How the processors are treated.
+    /// CPU configuration during the measurement.
     #[arg(long, value_enum, default_value_t)]
     pub regime: Regime,
-    /// Small counts: shows that everything works; the figures are not to be trusted.
+    /// Use small workloads to check that everything works. The results are not meaningful.
     #[arg(long)]
     pub quick: bool,
-    /// `idle`: for so long pages of the console are open. Default: 40, and 10 with --quick.
+    /// How long the `idle` benchmark keeps console pages open, in seconds. Default: 40, or 10 with
+    /// --quick.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=36_000))]
     pub pages_seconds: Option<u64>,
     /// Measure these columns only.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub columns: Vec<Column>,
-    /// Directory on the disk to measure; everything in it is removed at the end. Default: `bench-data` in the target directory.
+    /// Directory on the disk to measure. Its content is removed at the end. Default: `bench-data`
+    /// in the target directory.
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// The understudy binary. Default: the one beside this program.
+    /// The understudy binary. Default: the one in this program's directory.
     #[arg(long)]
     pub binary: Option<PathBuf>,
     /// An earlier understudy binary, measured in the same rounds as columns `before` and `fsync-before`.
@@ -121,8 +128,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether `column` is to be measured.
-    pub fn wants(&self, column: Column) -> bool {
+    /// Returns true if `column` is selected for measurement.
+    pub fn includes_column(&self, column: Column) -> bool {
         self.columns.is_empty() || self.columns.contains(&column)
     }
 }

@@ -1,4 +1,5 @@
-//! PostgreSQL: as the application in every column, and, with its own synchronous streaming replication, as the peer.
+//! PostgreSQL as the application in every column. In the `peer` column it uses its own synchronous
+//! streaming replication.
 
 use crate::hosts::{Host, run};
 use crate::options::Column;
@@ -14,10 +15,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 const PORT: u16 = 5432;
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const SCALE: &str = "10";
 const CLIENTS: &str = "4";
-/// Alike in every column. No checkpoint and no vacuum at a moment of their own; everything that makes commits durable on.
+/// Settings for every column. Commits are fully durable, and checkpoints and vacuum never start on
+/// their own.
 const SETTINGS: [&str; 6] = [
     "shared_buffers=256MB",
     "max_wal_size=8GB",
@@ -27,23 +29,23 @@ const SETTINGS: [&str; 6] = [
     "synchronous_commit=on",
 ];
 
-/// Where the programs are and whom they run as.
-struct Install {
+/// The location of the PostgreSQL programs and the user that they run as.
+struct Installation {
     bin: PathBuf,
     uid: u32,
     gid: u32,
 }
 
-impl Install {
-    /// The newest one on this machine.
-    fn find() -> Result<Install> {
-        let bin = testbed::sql::postgresql("")?.into();
+impl Installation {
+    /// Finds the newest installed version.
+    fn find() -> Result<Installation> {
+        let bin = testbed::sql::postgresql_program("")?.into();
         let id = |flag| -> Result<u32> {
             Ok(run(Command::new("id").args([flag, "postgres"]))?
                 .trim()
                 .parse()?)
         };
-        Ok(Install {
+        Ok(Installation {
             bin,
             uid: id("-u")?,
             gid: id("-g")?,
@@ -61,8 +63,8 @@ impl Install {
         command
     }
 
-    /// An empty directory that belongs to the database's user.
-    fn directory(&self, path: &Path) -> Result<()> {
+    /// Creates an empty directory that is owned by the database user.
+    fn create_owned_directory(&self, path: &Path) -> Result<()> {
         fs::create_dir(path)?;
         chown(path, Some(self.uid), Some(self.gid))?;
         Ok(fs::set_permissions(
@@ -72,18 +74,18 @@ impl Install {
     }
 }
 
-/// A running database, with a standby in the peer's column.
+/// A running database, with a standby in the `peer` column.
 pub struct Database {
-    // The standby ends first: a primary waits for it to have everything.
+    // Declared first so that it stops first; otherwise the primary would wait for it to catch up.
     standby: Option<Server>,
     server: Server,
-    install: Install,
+    install: Installation,
     socket: PathBuf,
 }
 
-/// What `pgbench` said.
+/// The result of a `pgbench` run.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Score {
+pub struct PgbenchResult {
     /// Transactions per second.
     pub tps: f64,
     /// Mean latency of a transaction in milliseconds.
@@ -91,13 +93,14 @@ pub struct Score {
 }
 
 impl Database {
-    /// Makes a cluster in the directory of `column`, starts it and fills it.
+    /// Creates a database cluster in the directory of `column`, starts it and loads the pgbench
+    /// tables.
     pub fn start(rig: &mut Rig, column: Column) -> Result<Database> {
-        let install = Install::find()?;
+        let install = Installation::find()?;
         let data = rig.dir(column).join("pg");
         let socket = rig.path(&format!("socket-{}", column.name()));
-        install.directory(&data)?;
-        install.directory(&socket)?;
+        install.create_owned_directory(&data)?;
+        install.create_owned_directory(&socket)?;
         run(install
             .command("initdb")
             .args(["--auth=trust", "--no-sync", "-D"])
@@ -110,12 +113,12 @@ impl Database {
             writeln!(rules, "host replication all samenet trust")?;
         }
         let listen = if peer {
-            rig.hosts().a.at(PORT).ip().to_string()
+            rig.hosts().a.socket_addr(PORT).ip().to_string()
         } else {
             String::new()
         };
         let name = format!("postgres-{}", column.name());
-        let server = launch(
+        let server = start_server(
             rig,
             &rig.hosts().a,
             &install,
@@ -143,13 +146,13 @@ impl Database {
         Ok(database)
     }
 
-    /// Runs the standard transaction and gives its rate.
-    pub fn bench(&mut self, seconds: u64) -> Result<Score> {
-        self.bench_by(CLIENTS, seconds)
+    /// Runs the standard pgbench transaction for `seconds`.
+    pub fn bench(&mut self, seconds: u64) -> Result<PgbenchResult> {
+        self.bench_with_clients(CLIENTS, seconds)
     }
 
-    /// The same with so many clients.
-    pub fn bench_by(&mut self, clients: &str, seconds: u64) -> Result<Score> {
+    /// Like [`Database::bench`], with the given number of clients.
+    pub fn bench_with_clients(&mut self, clients: &str, seconds: u64) -> Result<PgbenchResult> {
         let mut pgbench = self.client("pgbench");
         pgbench.args([
             "--no-vacuum",
@@ -161,15 +164,17 @@ impl Database {
             &seconds.to_string(),
             "postgres",
         ]);
-        let said = run(&mut pgbench)?;
+        let output = run(&mut pgbench)?;
         self.server.check()?;
         self.standby.as_mut().map_or(Ok(()), Server::check)?;
-        self.in_sync()?;
-        parse(&said).with_context(|| format!("pgbench said something unknown: {said}"))
+        self.check_standby()?;
+        parse_pgbench(&output)
+            .with_context(|| format!("cannot parse the output of pgbench: {output}"))
     }
 
-    /// Writes `rows` of 1 KiB, ends the server without a checkpoint, and gives the time from its start until it serves again.
-    pub fn recover(&mut self, rig: &Rig, column: Column, rows: u64) -> Result<Duration> {
+    /// Writes `rows` rows of 1 KiB, stops the server without a checkpoint, and returns the time
+    /// from its restart until it accepts connections.
+    pub fn measure_recovery(&mut self, rig: &Rig, column: Column, rows: u64) -> Result<Duration> {
         let data = rig.dir(column).join("pg");
         self.sql("DROP TABLE IF EXISTS heavy")?;
         self.checkpoint()?;
@@ -179,15 +184,16 @@ impl Database {
             .command("pg_ctl")
             .args(["kill", "QUIT", &self.server.pid().to_string()]))?;
         while self.server.check().is_ok() {
-            std::thread::sleep(Duration::from_millis(10)); // it kills its own children after 5 s
+            std::thread::sleep(Duration::from_millis(10)); // The postmaster kills its remaining children after 5 s.
         }
-        rig.settle()?;
+        rig.flush_file_system()?;
         if column != Column::Plain {
-            // As on a node that takes over: the pages are in the memory beneath, and the mount has none.
-            forget_pages(&data)?;
+            // Mimic a node that takes over: the backing file system has the pages cached, but the
+            // mount does not.
+            evict_page_cache(&data)?;
         }
         let start = Instant::now();
-        self.server = launch(
+        self.server = start_server(
             rig,
             &rig.hosts().a,
             &self.install,
@@ -199,19 +205,20 @@ impl Database {
         Ok(start.elapsed())
     }
 
-    /// Brings what earlier transactions left to the disk.
+    /// Flushes the changes of earlier transactions to disk.
     pub fn checkpoint(&self) -> Result<()> {
         self.sql("CHECKPOINT").map(drop)
     }
 
-    /// Copies the cluster to host B and has commits wait for its flush, as `ack = memory` has fsync wait for both disks.
+    /// Copies the database cluster to host B and makes commits wait for the standby's flush, just
+    /// as fsync waits for both disks with `ack = memory`.
     fn add_standby(&mut self, rig: &mut Rig) -> Result<()> {
-        let primary = rig.hosts().a.at(PORT);
+        let primary = rig.hosts().a.socket_addr(PORT);
         rig.add_relay(PORT, primary)?;
-        let from = if rig.via(PORT) == PORT {
+        let from = if rig.effective_port(PORT) == PORT {
             primary
         } else {
-            rig.hosts().b.at(rig.via(PORT))
+            rig.hosts().b.socket_addr(rig.effective_port(PORT))
         };
         let source = format!(
             "host={} port={} application_name=standby",
@@ -220,8 +227,8 @@ impl Database {
         );
         let data = rig.path("peer-b").join("pg");
         let socket = rig.path("socket-standby");
-        self.install.directory(&data)?;
-        self.install.directory(&socket)?;
+        self.install.create_owned_directory(&data)?;
+        self.install.create_owned_directory(&socket)?;
         let mut copy = self.install.command("pg_basebackup");
         copy.args([
             "--write-recovery-conf",
@@ -233,7 +240,7 @@ impl Database {
         ])
         .arg(&data);
         rig.hosts().b.inside(|| run(&mut copy))?;
-        self.standby = Some(launch(
+        self.standby = Some(start_server(
             rig,
             &rig.hosts().b,
             &self.install,
@@ -244,17 +251,17 @@ impl Database {
         )?);
         self.sql("ALTER SYSTEM SET synchronous_standby_names = 'standby'")?;
         self.sql("SELECT pg_reload_conf()")?;
-        let end = Instant::now() + READY_WITHIN;
-        while self.in_sync().is_err() {
-            if Instant::now() > end {
-                return self.in_sync();
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while self.check_standby().is_err() {
+            if Instant::now() > deadline {
+                return self.check_standby();
             }
-            std::thread::sleep(Duration::from_millis(100)); // there is no event to wait on from outside
+            std::thread::sleep(Duration::from_millis(100)); // PostgreSQL offers no event to wait for.
         }
         Ok(())
     }
 
-    fn in_sync(&self) -> Result<()> {
+    fn check_standby(&self) -> Result<()> {
         if self.standby.is_some() {
             let state = self.sql("SELECT state || ' ' || sync_state FROM pg_stat_replication")?;
             if state != "streaming sync" {
@@ -265,11 +272,11 @@ impl Database {
     }
 
     fn sql(&self, statement: &str) -> Result<String> {
-        let said = run(self
+        let output = run(self
             .client("psql")
             .args(testbed::sql::PSQL)
             .args(["-c", statement]))?;
-        Ok(said.trim().to_owned())
+        Ok(output.trim().to_owned())
     }
 
     fn client(&self, name: &str) -> Command {
@@ -281,9 +288,9 @@ impl Database {
     }
 }
 
-fn forget_pages(path: &Path) -> Result<()> {
+fn evict_page_cache(path: &Path) -> Result<()> {
     if path.is_dir() {
-        return fs::read_dir(path)?.try_for_each(|entry| forget_pages(&entry?.path()));
+        return fs::read_dir(path)?.try_for_each(|entry| evict_page_cache(&entry?.path()));
     }
     Ok(rustix::fs::fadvise(
         fs::File::open(path)?,
@@ -293,10 +300,10 @@ fn forget_pages(path: &Path) -> Result<()> {
     )?)
 }
 
-fn launch(
+fn start_server(
     rig: &Rig,
     host: &Host,
-    install: &Install,
+    install: &Installation,
     name: &str,
     data: &Path,
     socket: &Path,
@@ -311,20 +318,20 @@ fn launch(
         .args(["-h", listen, "-p", &PORT.to_string()]);
     command.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
     let log = rig.log(name);
-    // SIGINT is its fast shutdown.
+    // SIGINT requests a fast shutdown.
     let server = host.inside(|| Server::start(name, &mut command, log, Signal::INT))?;
-    server.wait_for("line that it accepts connections", READY_WITHIN, |line| {
+    server.wait_for("`ready to accept connections`", READY_TIMEOUT, |line| {
         line.contains("ready to accept")
     })?;
     Ok(server)
 }
 
-fn parse(said: &str) -> Option<Score> {
+fn parse_pgbench(output: &str) -> Option<PgbenchResult> {
     let number = |prefix: &str| -> Option<f64> {
-        let line = said.lines().find_map(|line| line.strip_prefix(prefix))?;
+        let line = output.lines().find_map(|line| line.strip_prefix(prefix))?;
         line.split_whitespace().next()?.parse().ok()
     };
-    Some(Score {
+    Some(PgbenchResult {
         tps: number("tps = ")?,
         latency_ms: number("latency average = ")?,
     })
@@ -335,16 +342,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_score_is_read_from_what_pgbench_prints() {
-        let said = "number of clients: 4\nlatency average = 1.312 ms\ninitial connection time = 5.1 ms\n\
+    fn parses_the_pgbench_report() {
+        let output = "number of clients: 4\nlatency average = 1.312 ms\ninitial connection time = 5.1 ms\n\
                     tps = 3048.734 (without initial connection time)\n";
         assert_eq!(
-            parse(said),
-            Some(Score {
+            parse_pgbench(output),
+            Some(PgbenchResult {
                 tps: 3048.734,
                 latency_ms: 1.312
             })
         );
-        assert_eq!(parse("tps = nothing"), None);
+        assert_eq!(parse_pgbench("tps = nothing"), None);
     }
 }

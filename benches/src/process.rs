@@ -1,5 +1,5 @@
-//! A program that runs while we measure, and what the kernel counts for it and for a host's network. Its output is kept, and waiting for it
-//! means waiting for a line.
+//! Server processes that run during a measurement, and the kernel's counters for a process and for
+//! a host's network. A server's output is logged, and callers wait for specific lines of it.
 
 pub use rustix::process::Signal;
 
@@ -13,98 +13,107 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// How long a server may take to end after SIGTERM.
-const STOP_WITHIN: Duration = Duration::from_secs(30);
+/// How long a server may take to exit after its stop signal.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A started server; ends with this value.
+/// A running server. It is stopped on drop.
 #[derive(Debug)]
 pub struct Server {
     name: String,
     child: Child,
     lines: Receiver<String>,
     log: PathBuf,
-    stop: Signal,
+    stop_signal: Signal,
 }
 
 impl Server {
-    /// Starts `command`; every line of its outputs goes to `log` and can be waited for.
-    pub fn start(name: &str, command: &mut Command, log: PathBuf, stop: Signal) -> Result<Server> {
+    /// Starts `command`. Every line of its output is written to `log` and can be waited for.
+    pub fn start(
+        name: &str,
+        command: &mut Command,
+        log: PathBuf,
+        stop_signal: Signal,
+    ) -> Result<Server> {
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .process_group(0) // a Ctrl-C is ours to handle
+            .process_group(0) // Keep Ctrl-C from reaching the server directly.
             .spawn()
             .with_context(|| format!("cannot start {name}"))?;
         let (sender, lines) = channel();
         let file = File::create(&log)?;
         if let Some(out) = child.stdout.take() {
-            forward(out, file.try_clone()?, sender.clone());
+            forward_lines(out, file.try_clone()?, sender.clone());
         }
         if let Some(err) = child.stderr.take() {
-            forward(err, file, sender);
+            forward_lines(err, file, sender);
         }
         Ok(Server {
             name: name.to_owned(),
             child,
             lines,
             log,
-            stop,
+            stop_signal,
         })
     }
 
-    /// Process id of the server.
+    /// Returns the server's PID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits for a line that `is_it` accepts.
+    /// Waits for an output line for which `is_match` returns true.
     pub fn wait_for(
         &self,
-        what: &str,
-        within: Duration,
-        is_it: impl Fn(&str) -> bool,
+        description: &str,
+        timeout: Duration,
+        is_match: impl Fn(&str) -> bool,
     ) -> Result<()> {
-        let end = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         loop {
             match self
                 .lines
-                .recv_timeout(end.saturating_duration_since(Instant::now()))
+                .recv_timeout(deadline.saturating_duration_since(Instant::now()))
             {
-                Ok(line) if is_it(&line) => return Ok(()),
+                Ok(line) if is_match(&line) => return Ok(()),
                 Ok(_) => {}
                 Err(RecvTimeoutError::Timeout) => bail!(
-                    "{}: no {what} within {within:?}; {}",
+                    "{}: did not print {description} within {timeout:?}; {}",
                     self.name,
                     self.tail()
                 ),
                 Err(RecvTimeoutError::Disconnected) => {
-                    bail!("{} ended before {what}; {}", self.name, self.tail())
+                    bail!(
+                        "{} exited before printing {description}; {}",
+                        self.name,
+                        self.tail()
+                    )
                 }
             }
         }
     }
 
-    /// Fails when the server is gone: what was measured would not be what the column says.
+    /// Fails if the server has exited, which would invalidate the measurement.
     pub fn check(&mut self) -> Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
             Some(status) => bail!(
-                "{} ended ({status}) while measured; {}",
+                "{} exited ({status}) during the measurement; {}",
                 self.name,
                 self.tail()
             ),
         }
     }
 
-    /// Kills it: no time to end in order.
+    /// Kills the server without a clean shutdown.
     pub fn kill(mut self) -> Result<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// The state lines seen since the last call.
+    /// Returns the output lines received since the last call.
     pub fn new_lines(&self) -> Vec<String> {
         self.lines.try_iter().collect()
     }
@@ -114,9 +123,9 @@ impl Server {
         let lines: Vec<&str> = text.lines().collect();
         let last = lines[lines.len().saturating_sub(8)..].join(" | ");
         if last.is_empty() {
-            "it said nothing".to_owned()
+            "no output".to_owned()
         } else {
-            format!("it said: {last}")
+            format!("last output: {last}")
         }
     }
 }
@@ -124,17 +133,17 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         let pid = rustix::process::Pid::from_child(&self.child);
-        // Gone already is as good.
-        let _ = rustix::process::kill_process(pid, self.stop);
-        let end = Instant::now() + STOP_WITHIN;
-        while Instant::now() < end {
+        // It is not an error if the process has already exited.
+        let _ = rustix::process::kill_process(pid, self.stop_signal);
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while Instant::now() < deadline {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 return;
             }
             std::thread::sleep(Duration::from_millis(5));
         }
         eprintln!(
-            "benches: {} did not end within {STOP_WITHIN:?} and was killed",
+            "benches: {} did not exit within {STOP_TIMEOUT:?} and was killed",
             self.name
         );
         let _ = self.child.kill();
@@ -142,7 +151,7 @@ impl Drop for Server {
     }
 }
 
-fn forward(from: impl Read + Send + 'static, mut log: File, to: Sender<String>) {
+fn forward_lines(from: impl Read + Send + 'static, mut log: File, to: Sender<String>) {
     std::thread::spawn(move || {
         for line in BufReader::new(from).lines().map_while(Result::ok) {
             let _ = writeln!(log, "{line}");
@@ -153,32 +162,32 @@ fn forward(from: impl Read + Send + 'static, mut log: File, to: Sender<String>) 
     });
 }
 
-/// Ticks of `utime` and `stime` in /proc: fixed at 100 for user space on Linux.
+/// The unit of `utime` and `stime` in /proc (`USER_HZ`), which is fixed at 100 on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 const KIB_IN_MB: f64 = 1.024e-3;
 
-/// Memory of a process in MB.
+/// The memory use of a process, in MB.
 #[derive(Clone, Copy, Debug)]
-pub struct Memory {
-    /// Resident now.
-    pub now: f64,
-    /// Resident at most so far.
+pub struct MemoryUsage {
+    /// The current resident set size.
+    pub current: f64,
+    /// The peak resident set size.
     pub peak: f64,
 }
 
-/// Reads the memory of `pid`.
-pub fn memory(pid: u32) -> Result<Memory> {
+/// Reads the memory use of `pid`.
+pub fn memory(pid: u32) -> Result<MemoryUsage> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    Ok(Memory {
-        now: number(&status, "VmRSS:")? * KIB_IN_MB,
-        peak: number(&status, "VmHWM:")? * KIB_IN_MB,
+    Ok(MemoryUsage {
+        current: parse_field(&status, "VmRSS:")? * KIB_IN_MB,
+        peak: parse_field(&status, "VmHWM:")? * KIB_IN_MB,
     })
 }
 
-/// Seconds of processor time that `pid` has used, its own and the kernel's for it.
+/// Returns the user and system CPU time of `pid`, in seconds.
 pub fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The name may hold blanks and parentheses: fields are counted after its end.
+    // The process name may contain spaces and parentheses, so count the fields from its end.
     let (_, fields) = stat
         .rsplit_once(')')
         .context("/proc/PID/stat has no name")?;
@@ -191,11 +200,12 @@ pub fn cpu_seconds(pid: u32) -> Result<f64> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
-/// The same of the threads that live, to the nanosecond: ticks are too coarse for a process that uses less than one in a look.
-pub fn cpu_of_threads(pid: u32) -> Result<f64> {
+/// Returns the CPU time of the live threads of `pid` in seconds, with nanosecond resolution. Ticks
+/// are too coarse for a process that uses less than one per sample.
+pub fn precise_cpu_seconds(pid: u32) -> Result<f64> {
     let mut sum = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
-        // A thread may end between the listing and the look.
+        // A thread may exit between the listing and the read.
         let Ok(stat) = fs::read_to_string(task?.path().join("schedstat")) else {
             continue;
         };
@@ -208,44 +218,45 @@ pub fn cpu_of_threads(pid: u32) -> Result<f64> {
     Ok(sum / 1e9)
 }
 
-/// Memory of `pid` in MB, what is shared counted in part.
-pub fn proportional(pid: u32) -> Result<f64> {
-    Ok(number(
+/// Returns the proportional set size (PSS) of `pid` in MB.
+pub fn proportional_memory(pid: u32) -> Result<f64> {
+    Ok(parse_field(
         &fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?,
         "Pss:",
     )? * KIB_IN_MB)
 }
 
-/// Context switches of all threads of `pid`.
-pub fn switches(pid: u32) -> Result<f64> {
+/// Returns the number of context switches of all threads of `pid`.
+pub fn context_switches(pid: u32) -> Result<f64> {
     let mut sum = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
-        // A thread may end between the listing and the look.
+        // A thread may exit between the listing and the read.
         let Ok(status) = fs::read_to_string(task?.path().join("status")) else {
             continue;
         };
-        sum += number(&status, "voluntary_ctxt_switches:")?
-            + number(&status, "nonvoluntary_ctxt_switches:")?;
+        sum += parse_field(&status, "voluntary_ctxt_switches:")?
+            + parse_field(&status, "nonvoluntary_ctxt_switches:")?;
     }
     Ok(sum)
 }
 
-/// Bytes that `pid` has caused to be written to disks.
+/// Returns the number of bytes that `pid` has caused to be written to disk.
 pub fn disk_bytes(pid: u32) -> Result<f64> {
-    number(
+    parse_field(
         &fs::read_to_string(format!("/proc/{pid}/io"))?,
         "write_bytes:",
     )
 }
 
-/// Bytes that `host` has sent and received.
+/// Returns the number of bytes that `host` has sent and received.
 pub fn wire_bytes(host: &Host) -> Result<f64> {
-    // /proc/net follows the thread; /sys follows its mount.
+    // /proc/thread-self/net shows the thread's network namespace, whereas /sys shows that of its
+    // mount.
     let text = host.inside(|| Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
     let line = text
         .lines()
         .find_map(|line| line.trim().strip_prefix("eth0:"))
-        .context("host without eth0")?;
+        .context("the host has no eth0")?;
     let fields: Vec<f64> = line
         .split_whitespace()
         .filter_map(|field| field.parse().ok())
@@ -253,7 +264,7 @@ pub fn wire_bytes(host: &Host) -> Result<f64> {
     Ok(fields.first().context("no receive count")? + fields.get(8).context("no send count")?)
 }
 
-fn number(text: &str, field: &str) -> Result<f64> {
+fn parse_field(text: &str, field: &str) -> Result<f64> {
     text.lines()
         .find_map(|line| line.strip_prefix(field))
         .and_then(|rest| rest.split_whitespace().next())
@@ -266,10 +277,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_memory_and_time() {
+    fn reads_counters_of_current_process() {
         let pid = std::process::id();
-        let memory = memory(pid).expect("own memory");
-        assert!(memory.now > 0.5 && memory.peak >= memory.now);
-        assert!(cpu_seconds(pid).is_ok() && switches(pid).expect("own switches") > 0.0);
+        let memory = memory(pid).expect("read this process's memory use");
+        assert!(memory.current > 0.5 && memory.peak >= memory.current);
+        assert!(
+            cpu_seconds(pid).is_ok()
+                && context_switches(pid).expect("read this process's context switches") > 0.0
+        );
     }
 }

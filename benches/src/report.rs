@@ -1,9 +1,9 @@
-//! Runs one bench: every round measures each column once, in an order that rotates from round to round. Then the table on stdout and the
-//! same as JSON.
+//! Runs one benchmark and reports its results as a table on stdout and as JSON. Each round measures
+//! every column once, in an order that rotates between rounds.
 
 use crate::loads::Load;
 use crate::options::Column;
-use crate::rig::{Rig, Setting};
+use crate::rig::{Rig, RunSettings};
 use crate::stats::{Aim, Bound, Metric, Reference, Round, Series, Summary};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -25,14 +25,14 @@ const COLUMNS: [Column; 12] = [
     Column::Peer,
 ];
 
-/// What is told once for all tables.
+/// The properties of the machine, which are reported once for all tables.
 pub struct Machine {
     kernel: String,
     cpus: usize,
 }
 
 impl Machine {
-    /// This one.
+    /// Describes the current machine.
     pub fn new() -> Machine {
         let kernel = rustix::system::uname()
             .release()
@@ -42,26 +42,26 @@ impl Machine {
         Machine { kernel, cpus }
     }
 
-    /// First lines of the output.
-    pub fn heading(&self, setting: &Setting) -> String {
+    /// Formats the first lines of the output.
+    pub fn heading(&self, setting: &RunSettings) -> String {
         let options = &setting.options;
-        let trust = if options.quick {
-            "; quick: figures not to be trusted"
+        let quick_note = if options.quick {
+            "; quick run: results are not meaningful"
         } else {
             ""
         };
         format!(
-            "kernel {}, {} CPU{}, regime {}{trust}\n\
+            "kernel {}, {} CPU{}, regime {}{quick_note}\n\
              readings: median (min–max) of rounds; ratios: median (min–max) of the rounds' ratios\n",
             self.kernel,
             self.cpus,
             if self.cpus == 1 { "" } else { "s" },
-            regime(setting),
+            regime_name(setting),
         )
     }
 
-    /// All benches as JSON.
-    pub fn json(&self, setting: &Setting, benches: Vec<Value>) -> Value {
+    /// Returns the results of all benchmarks as JSON.
+    pub fn json(&self, setting: &RunSettings, benches: Vec<Value>) -> Value {
         let options = &setting.options;
         json!({
             "schema": 1, "kernel": self.kernel, "cpus": self.cpus, "regime": options.regime,
@@ -70,31 +70,36 @@ impl Machine {
     }
 }
 
-fn regime(setting: &Setting) -> String {
+fn regime_name(setting: &RunSettings) -> String {
     json!(setting.options.regime)
         .as_str()
         .unwrap_or_default()
         .to_owned()
 }
 
-/// One bench as a table: the readings, what they are to the plain directory, and the aims.
-pub fn table(name: &str, load: &dyn Load, series: &Series, setting: &Setting) -> String {
-    let mut out = format!("\n{name} — {}\n{} rounds\n", load.about(), series.len());
+/// Formats one benchmark as a table: the readings, their ratios to the plain directory, and the
+/// targets.
+pub fn format_table(name: &str, load: &dyn Load, series: &Series, setting: &RunSettings) -> String {
+    let mut out = format!(
+        "\n{name} — {}\n{} rounds\n",
+        load.description(),
+        series.len()
+    );
     for metric in load.metrics() {
-        out += &rows(metric, series);
+        out += &format_rows(metric, series);
     }
     for aim in load
         .aims()
         .iter()
-        .filter(|aim| aim.applies(setting.options.regime))
+        .filter(|aim| aim.applies_to(setting.options.regime))
     {
-        let _ = writeln!(out, "  {}", aim_line(aim, series));
+        let _ = writeln!(out, "  {}", format_aim(aim, series));
     }
     out
 }
 
-/// One figure in all columns that have it.
-fn rows(metric: &Metric, series: &Series) -> String {
+/// Formats one metric for every column that has it.
+fn format_rows(metric: &Metric, series: &Series) -> String {
     let mut out = String::new();
     for column in COLUMNS {
         let Some(summary) = Summary::of(&series.values(column, metric.name)) else {
@@ -111,7 +116,7 @@ fn rows(metric: &Metric, series: &Series) -> String {
         let ratio_to = |other: Option<Column>| {
             let other = other.filter(|other| *other != column)?;
             let ratio = Summary::of(&series.ratios(metric.name, column, Reference::To(other)))?;
-            Some(format!("{} × {}", range(ratio), other.name()))
+            Some(format!("{} × {}", format_range(ratio), other.name()))
         };
         let ratios: Vec<String> = [Some(Column::Plain), column.before()]
             .into_iter()
@@ -120,7 +125,7 @@ fn rows(metric: &Metric, series: &Series) -> String {
         let line = format!(
             "    {:<13} {:<28} {}",
             column.name(),
-            range(summary),
+            format_range(summary),
             ratios.join("   ")
         );
         let _ = writeln!(out, "{}", line.trim_end());
@@ -128,8 +133,8 @@ fn rows(metric: &Metric, series: &Series) -> String {
     out
 }
 
-fn aim_line(aim: &Aim, series: &Series) -> String {
-    let what = match aim.reference {
+fn format_aim(aim: &Aim, series: &Series) -> String {
+    let subject = match aim.reference {
         Reference::To(other) => format!("{} / {}", aim.column.name(), other.name()),
         Reference::Itself => aim.column.name().to_owned(),
     };
@@ -138,37 +143,37 @@ fn aim_line(aim: &Aim, series: &Series) -> String {
         Bound::AtLeast(limit) => format!("≥ {limit}"),
     };
     match Summary::of(&series.ratios(aim.metric, aim.column, aim.reference)) {
-        None => format!("aim: {}, {what} {bound}: not measured", aim.metric),
+        None => format!("aim: {}, {subject} {bound}: not measured", aim.metric),
         Some(summary) => {
-            let reached = if aim.bound.holds(aim.of(summary)) {
+            let reached = if aim.bound.is_met_by(aim.statistic(summary)) {
                 "yes"
             } else {
                 "no"
             };
             format!(
-                "aim: {}, {what} = {}, {}{bound}: reached {reached}",
+                "aim: {}, {subject} = {}, {}{bound}: reached {reached}",
                 aim.metric,
-                range(summary),
-                if aim.tail { "p95 " } else { "" }
+                format_range(summary),
+                if aim.uses_p95 { "p95 " } else { "" }
             )
         }
     }
 }
 
-fn range(summary: Summary) -> String {
+fn format_range(summary: Summary) -> String {
     let tail = summary
         .p95
-        .map_or_else(String::new, |p95| format!(", p95 {}", figure(p95)));
+        .map_or_else(String::new, |p95| format!(", p95 {}", format_value(p95)));
     format!(
         "{} ({}–{}{tail})",
-        figure(summary.median),
-        figure(summary.min),
-        figure(summary.max)
+        format_value(summary.median),
+        format_value(summary.min),
+        format_value(summary.max)
     )
 }
 
-/// Three significant digits.
-fn figure(value: f64) -> String {
+/// Formats a value with about three significant digits.
+fn format_value(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 => format!("{value:.0}"),
         size if size >= 10.0 => format!("{value:.1}"),
@@ -176,8 +181,8 @@ fn figure(value: f64) -> String {
     }
 }
 
-/// One bench as JSON.
-pub fn bench_json(name: &str, load: &dyn Load, series: &Series, setting: &Setting) -> Value {
+/// Returns the results of one benchmark as JSON.
+pub fn bench_json(name: &str, load: &dyn Load, series: &Series, setting: &RunSettings) -> Value {
     let metrics: Vec<Value> = load
         .metrics()
         .iter()
@@ -199,10 +204,10 @@ pub fn bench_json(name: &str, load: &dyn Load, series: &Series, setting: &Settin
     let aims: Vec<Value> = load
         .aims()
         .iter()
-        .filter(|aim| aim.applies(setting.options.regime))
+        .filter(|aim| aim.applies_to(setting.options.regime))
         .map(|aim| aim_json(aim, series))
         .collect();
-    json!({ "name": name, "about": load.about(), "rounds": series.len(), "metrics": metrics, "aims": aims })
+    json!({ "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics, "aims": aims })
 }
 
 fn aim_json(aim: &Aim, series: &Series) -> Value {
@@ -217,22 +222,23 @@ fn aim_json(aim: &Aim, series: &Series) -> Value {
     };
     json!({
         "metric": aim.metric, "column": aim.column, "reference": reference, "comparison": comparison,
-        "bound": bound, "ratio": ratio, "statistic": if aim.tail { "p95" } else { "median" }, "reached": ratio.map(|summary| aim.bound.holds(aim.of(summary))),
+        "bound": bound, "ratio": ratio, "statistic": if aim.uses_p95 { "p95" } else { "median" }, "reached": ratio.map(|summary| aim.bound.is_met_by(aim.statistic(summary))),
     })
 }
 
-/// Writes to stdout; a closed pipe is an error like any other.
-pub fn show(text: &str) -> Result<()> {
+/// Writes to stdout. A closed pipe is returned as an error instead of causing a panic.
+pub fn print(text: &str) -> Result<()> {
     use std::io::Write as _;
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes())?;
     Ok(out.flush()?)
 }
 
-/// The columns that are measured: what the bench knows and the command line wants. The floor is computed.
-pub fn columns(load: &dyn Load, setting: &Setting) -> Vec<Column> {
+/// Returns the columns to measure: those that the benchmark supports and the command line selects.
+/// The `floor` column is computed, not measured.
+pub fn selected_columns(load: &dyn Load, setting: &RunSettings) -> Vec<Column> {
     let mut columns = load.columns().to_vec();
-    columns.retain(|column| setting.options.wants(*column));
+    columns.retain(|column| setting.options.includes_column(*column));
     if setting.options.before.is_some() && !load.needs().no_engines {
         let earlier: BTreeSet<Column> = columns
             .iter()
@@ -244,20 +250,20 @@ pub fn columns(load: &dyn Load, setting: &Setting) -> Vec<Column> {
 }
 
 /// Measures all rounds of `load`.
-pub fn measure(name: &str, load: &mut dyn Load, setting: &Setting) -> Result<Series> {
-    let columns = columns(load, setting);
+pub fn measure(name: &str, load: &mut dyn Load, setting: &RunSettings) -> Result<Series> {
+    let columns = selected_columns(load, setting);
     let mut rig = Rig::new(setting, name, &columns, load.needs())?;
     let count = setting
         .options
         .rounds
-        .unwrap_or_else(|| load.rounds(setting.options.quick))
-        .min(load.most_rounds());
-    let series = rounds(name, load, &mut rig, &columns, count);
+        .unwrap_or_else(|| load.default_rounds(setting.options.quick))
+        .min(load.max_rounds());
+    let series = run_rounds(name, load, &mut rig, &columns, count);
     load.finish();
     series
 }
 
-fn rounds(
+fn run_rounds(
     name: &str,
     load: &mut dyn Load,
     rig: &mut Rig,
@@ -272,10 +278,10 @@ fn rounds(
     let mut series = Series::default();
     for number in 0..count {
         let mut round = Round::new();
-        for turn in 0..columns.len() {
-            let column = columns[(turn + number as usize) % columns.len()];
+        for offset in 0..columns.len() {
+            let column = columns[(offset + number as usize) % columns.len()];
             eprintln!("{name}: round {} of {count}, {}", number + 1, column.name());
-            rig.settle()?;
+            rig.flush_file_system()?;
             let readings = load
                 .run(rig, column)
                 .with_context(|| format!("{name}, {}", column.name()))?;

@@ -1,6 +1,7 @@
-//! The rig that provides directories and servers for one bench, and our own engines, started as an operator would start them.
+//! The fixture that provides directories and servers for one benchmark, and starts the engines as
+//! an operator would.
 
-use crate::echo::{self, Echo, Wire};
+use crate::echo::{self, EchoClient, EchoServer};
 use crate::hosts::{Hosts, Relay, run};
 use crate::options::{Column, Options, Regime};
 use crate::process::{self, Server, Signal};
@@ -14,64 +15,69 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// What every rig of a run shares.
+/// The settings that all benchmarks of a run share.
 #[derive(Clone, Debug)]
-pub struct Setting {
-    /// Reachable by every user, on the disk that is measured.
+pub struct RunSettings {
+    /// The base directory, on the disk under test. Every user can access it.
     pub base: PathBuf,
-    /// The command line.
+    /// The command-line options.
     pub options: Options,
     /// The understudy binary.
     pub binary: PathBuf,
 }
 
-/// What a bench needs besides directories.
+/// The facilities that a benchmark needs in addition to directories.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Needs {
-    /// Traffic between the hosts goes through a delaying relay.
+    /// Route the traffic between the hosts through a relay that adds latency.
     pub relay: bool,
-    /// An echo server for the raw wire.
-    pub wire: bool,
-    /// No engines, whatever the columns: it brings its own servers.
+    /// Start an echo server for raw network measurements.
+    pub echo_server: bool,
+    /// Start no engines for any column, because the benchmark runs its own servers.
     pub no_engines: bool,
-    /// The understudy binary all the same: hosts with daemons.
+    /// The understudy binary is needed despite `no_engines`, because the benchmark runs daemons.
     pub daemons: bool,
 }
 
 impl Needs {
-    /// Hosts with daemons, made by the bench itself.
+    /// The needs of a benchmark that creates its own cluster of daemons.
     pub const CLUSTER: Needs = Needs {
         relay: false,
-        wire: false,
+        echo_server: false,
         no_engines: true,
         daemons: true,
     };
 }
 
-/// Directories and servers of one bench; everything ends with this value.
+/// The directories and servers of one benchmark. All are removed or stopped on drop.
 pub struct Rig {
     root: PathBuf,
-    context: Setting,
-    // Engines end before the relays they talk through, those before the hosts.
-    /// FUSE alone.
-    pub fuse: Option<Mounted>,
-    /// Primary and secondary.
+    settings: RunSettings,
+    // Field order matters: engines must stop before their relays, and relays before the hosts.
+    /// The unreplicated FUSE mount of the `fuse` column.
+    pub fuse: Option<MountedEngine>,
+    /// The primary and secondary of the `ours` column.
     pub pair: Option<Pair>,
-    /// Those of the other columns.
-    others: Vec<Pair>,
-    echo: Option<Echo>,
+    /// The pairs of the other columns.
+    other_pairs: Vec<Pair>,
+    echo: Option<EchoServer>,
     relays: Vec<Relay>,
     needs: Needs,
     hosts: Hosts,
 }
 
-/// The relay's ports lie this much above those they relay to.
-const RELAYED: u16 = 1000;
+/// The offset of a relay's port from the port that it forwards to.
+const RELAY_PORT_OFFSET: u16 = 1000;
 
 impl Rig {
-    /// Makes directories and hosts and starts the engines that `columns` need.
-    pub fn new(context: &Setting, bench: &str, columns: &[Column], needs: Needs) -> Result<Rig> {
-        let root = context.base.join(bench);
+    /// Creates the directories and hosts, and starts the engines that `columns` need.
+    pub fn new(
+        settings: &RunSettings,
+        bench: &str,
+        columns: &[Column],
+        needs: Needs,
+    ) -> Result<Rig> {
+        let root = settings.base.join(bench);
         let pairs = [
             OURS,
             SOCKETS,
@@ -81,10 +87,10 @@ impl Rig {
             FSYNC_BEFORE,
             ASYNC,
         ];
-        let replicas = pairs.iter().flat_map(|side| {
+        let replicas = pairs.iter().flat_map(|config| {
             [
-                side.column.name().to_owned() + "-a",
-                side.replica.to_owned(),
+                config.column.name().to_owned() + "-a",
+                config.replica.to_owned(),
             ]
         });
         for name in [
@@ -97,89 +103,89 @@ impl Rig {
             fs::create_dir_all(root.join(name))?;
         }
         let hosts = Hosts::new()?;
-        let context = context.clone();
+        let settings = settings.clone();
         let mut rig = Rig {
             root,
-            context,
+            settings,
             fuse: None,
             pair: None,
-            others: Vec::new(),
+            other_pairs: Vec::new(),
             echo: None,
             relays: Vec::new(),
             needs,
             hosts,
         };
-        if needs.wire && columns.contains(&Column::Raw) {
-            rig.echo = Some(Echo::start(
+        if needs.echo_server && columns.contains(&Column::Raw) {
+            rig.echo = Some(EchoServer::start(
                 &rig.hosts.b,
                 rig.log("echo"),
                 &rig.root.join("raw-b").join("echoed"),
             )?);
-            rig.add_relay(echo::PORT, rig.hosts.b.at(echo::PORT))?;
+            rig.add_relay(echo::PORT, rig.hosts.b.socket_addr(echo::PORT))?;
         }
         if columns.contains(&Column::Fuse) {
-            rig.fuse = Some(Mounted::passthrough(&rig)?);
+            rig.fuse = Some(MountedEngine::passthrough(&rig)?);
         }
-        for side in pairs {
-            if columns.contains(&side.column) && !needs.no_engines {
-                rig.add_relay(side.port, rig.hosts.b.at(side.port))?;
-                let pair = Pair::start(&rig, side)?;
-                if side.column == Column::Ours {
+        for config in pairs {
+            if columns.contains(&config.column) && !needs.no_engines {
+                rig.add_relay(config.port, rig.hosts.b.socket_addr(config.port))?;
+                let pair = Pair::start(&rig, config)?;
+                if config.column == Column::Ours {
                     rig.pair = Some(pair)
                 } else {
-                    rig.others.push(pair)
+                    rig.other_pairs.push(pair)
                 }
             }
         }
         Ok(rig)
     }
 
-    /// The two hosts.
+    /// Returns the two hosts.
     pub fn hosts(&self) -> &Hosts {
         &self.hosts
     }
 
-    /// For how long pages of the console are open.
-    pub fn pages_time(&self) -> std::time::Duration {
+    /// Returns how long the `idle` benchmark keeps console pages open.
+    pub fn console_duration(&self) -> std::time::Duration {
         std::time::Duration::from_secs(
-            self.context
+            self.settings
                 .options
                 .pages_seconds
                 .unwrap_or(self.size(40, 10)),
         )
     }
 
-    /// Small counts?
-    pub fn quick(&self) -> bool {
-        self.context.options.quick
+    /// Returns true if `--quick` was given.
+    pub fn is_quick(&self) -> bool {
+        self.settings.options.quick
     }
 
-    /// `full`, or `quick` when small counts are asked for.
+    /// Returns `quick` if `--quick` was given, and `full` otherwise.
     pub fn size<T>(&self, full: T, quick: T) -> T {
-        if self.quick() { quick } else { full }
+        if self.is_quick() { quick } else { full }
     }
 
-    /// How the processors are treated.
+    /// Returns the CPU regime.
     pub fn regime(&self) -> Regime {
-        self.context.options.regime
+        self.settings.options.regime
     }
 
-    /// The understudy binary.
+    /// Returns the path of the understudy binary.
     pub fn binary(&self) -> &Path {
-        &self.context.binary
+        &self.settings.binary
     }
 
-    /// A path of this bench.
+    /// Returns the path of `name` in this benchmark's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// Log file of a server.
+    /// Returns the path of a server's log file.
     pub fn log(&self, name: &str) -> PathBuf {
         self.root.join("logs").join(name)
     }
 
-    /// Where the load of `column` works.
+    /// Returns the working directory of `column`.
     pub fn dir(&self, column: Column) -> PathBuf {
         self.root.join(match column {
             Column::Plain | Column::Fuse => column.name().to_owned(),
@@ -188,51 +194,61 @@ impl Rig {
         })
     }
 
-    /// A new connection over the raw wire.
-    pub fn wire(&self) -> Result<Wire> {
-        Wire::connect(&self.hosts.a, self.hosts.b.at(self.via(echo::PORT)))
+    /// Opens a connection to the echo server.
+    pub fn connect_echo(&self) -> Result<EchoClient> {
+        EchoClient::connect(
+            &self.hosts.a,
+            self.hosts.b.socket_addr(self.effective_port(echo::PORT)),
+        )
     }
 
-    /// The port of host B that leads to what `port` names, through the relay when this bench wants relays.
-    pub fn via(&self, port: u16) -> u16 {
+    /// Returns the port on host B through which `port` is reached: the relay's port if this
+    /// benchmark uses relays, and otherwise `port` itself.
+    pub fn effective_port(&self, port: u16) -> u16 {
         if self.needs.relay {
-            port + RELAYED
+            port + RELAY_PORT_OFFSET
         } else {
             port
         }
     }
 
-    /// When this bench wants relays: one on host B from above `port` to `to`.
+    /// Starts a relay to `to` on host B, at the relay port for `port`. Does nothing unless this
+    /// benchmark uses relays.
     pub fn add_relay(&mut self, port: u16, to: SocketAddr) -> Result<()> {
         if self.needs.relay {
             let b = &self.hosts.b;
-            self.relays.push(Relay::start(b, b.at(port + RELAYED), to)?);
+            self.relays.push(Relay::start(
+                b,
+                b.socket_addr(port + RELAY_PORT_OFFSET),
+                to,
+            )?);
         }
         Ok(())
     }
 
-    /// Sets the round trip that every relay adds.
+    /// Sets the round-trip time that every relay adds.
     pub fn set_round_trip(&self, round_trip: Duration) {
         for relay in &self.relays {
             relay.set_round_trip(round_trip);
         }
     }
 
-    /// Brings dirty pages to the disk, so that one column's do not fall into another's time.
-    pub fn settle(&self) -> Result<()> {
+    /// Flushes dirty pages, so that one column's writeback does not slow down the next.
+    pub fn flush_file_system(&self) -> Result<()> {
         let root = fs::File::open(&self.root)?;
         rustix::fs::syncfs(&root).context("cannot flush the file system")
     }
 
-    /// Fails when an engine died or the pair fell out of sync: the figures would not be of what the column says.
+    /// Fails if an engine has exited or the pair is no longer in sync, which would invalidate the
+    /// measurement.
     pub fn check(&mut self, column: Column) -> Result<()> {
         match column {
-            Column::Fuse => self.fuse.as_mut().map_or(Ok(()), Mounted::check),
+            Column::Fuse => self.fuse.as_mut().map_or(Ok(()), MountedEngine::check),
             Column::Ours => self.pair.as_mut().map_or(Ok(()), Pair::check),
             _ => self
-                .others
+                .other_pairs
                 .iter_mut()
-                .filter(|pair| pair.side.column == column)
+                .filter(|pair| pair.config.column == column)
                 .try_for_each(Pair::check),
         }
     }
@@ -241,35 +257,32 @@ impl Rig {
 impl Drop for Rig {
     fn drop(&mut self) {
         self.pair = None;
-        self.others.clear();
+        self.other_pairs.clear();
         self.fuse = None;
         self.echo = None;
         if let Err(error) = fs::remove_dir_all(&self.root) {
-            eprintln!(
-                "benches: {} could not be removed: {error}",
-                self.root.display()
-            );
+            eprintln!("benches: failed to remove {}: {error}", self.root.display());
         }
     }
 }
 
-/// What tells one pair from another.
+/// The configuration of one pair.
 #[derive(Clone, Copy, Debug)]
-pub struct Side {
-    /// Where `receive` listens on host B.
+pub struct PairConfig {
+    /// The port on which `receive` listens on host B.
     pub port: u16,
     column: Column,
     ack: &'static str,
     /// The transport that both engines must report; `None` for the binary of `--before`.
     transport: Option<&'static str>,
-    /// The nodes' names.
+    /// The names of the primary and the secondary.
     nodes: [&'static str; 2],
     /// The secondary's directory.
     replica: &'static str,
 }
 
 /// The default configuration.
-pub const OURS: Side = Side {
+pub const OURS: PairConfig = PairConfig {
     port: 7400,
     column: Column::Ours,
     ack: "memory",
@@ -277,7 +290,7 @@ pub const OURS: Side = Side {
     nodes: ["primary", "secondary"],
     replica: "ours-b",
 };
-const SOCKETS: Side = Side {
+const SOCKETS: PairConfig = PairConfig {
     port: 7403,
     column: Column::Sockets,
     transport: Some("plain"),
@@ -285,7 +298,7 @@ const SOCKETS: Side = Side {
     replica: "sockets-b",
     ..OURS
 };
-const BEFORE: Side = Side {
+const BEFORE: PairConfig = PairConfig {
     port: 7402,
     column: Column::Before,
     transport: None,
@@ -293,7 +306,7 @@ const BEFORE: Side = Side {
     replica: "before-b",
     ..OURS
 };
-const FSYNC: Side = Side {
+const FSYNC: PairConfig = PairConfig {
     port: 7401,
     column: Column::Fsync,
     ack: "fsync",
@@ -301,7 +314,7 @@ const FSYNC: Side = Side {
     replica: "fsync-b",
     ..OURS
 };
-const FSYNC_SOCKETS: Side = Side {
+const FSYNC_SOCKETS: PairConfig = PairConfig {
     port: 7405,
     column: Column::FsyncSockets,
     transport: Some("plain"),
@@ -309,7 +322,7 @@ const FSYNC_SOCKETS: Side = Side {
     replica: "fsync-sockets-b",
     ..FSYNC
 };
-const FSYNC_BEFORE: Side = Side {
+const FSYNC_BEFORE: PairConfig = PairConfig {
     port: 7406,
     column: Column::FsyncBefore,
     transport: None,
@@ -317,7 +330,7 @@ const FSYNC_BEFORE: Side = Side {
     replica: "fsync-before-b",
     ..FSYNC
 };
-const ASYNC: Side = Side {
+const ASYNC: PairConfig = PairConfig {
     port: 7404,
     column: Column::Async,
     ack: "async",
@@ -326,7 +339,7 @@ const ASYNC: Side = Side {
     ..OURS
 };
 
-impl Side {
+impl PairConfig {
     /// Returns the arguments that select the transport.
     fn transport_args(&self) -> impl Iterator<Item = &'static str> {
         self.transport
@@ -335,44 +348,45 @@ impl Side {
     }
 }
 
-const READY_WITHIN: Duration = Duration::from_secs(30);
-const IN_SYNC_WITHIN: Duration = Duration::from_secs(120);
-/// A resync of very many files, or of very much.
-const RESYNC_WITHIN: Duration = Duration::from_secs(1800);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for a resync of very many files or very much data.
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// So few are of what is being written.
-const AT_REST: u64 = 64;
-/// After a resync the marks go with the next checkpoint; those of ordinary work after eight that are 30 s apart.
-const REST_WITHIN: Duration = Duration::from_secs(360);
-/// What statfs says of a FUSE file system.
+/// A pair is idle when it has fewer dirty objects than this; the remainder is still being written.
+const IDLE_DIRTY_LIMIT: u64 = 64;
+/// The timeout for dirty regions to clear. Those of a resync are cleared at the next checkpoint,
+/// and those of ordinary writes after eight checkpoints, 30 s apart.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(360);
+/// The `statfs` type of a FUSE file system.
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
-/// Written at the primary, looked for at the secondary.
-const PROBE: &str = ".bench-probe";
+/// The file that is written on the primary and expected on the secondary.
+const PROBE_FILE: &str = ".bench-probe";
 
 /// A running `understudy mount`.
-pub struct Mounted {
+pub struct MountedEngine {
     server: Option<Server>,
     dir: PathBuf,
 }
 
 /// A primary and its secondary.
 pub struct Pair {
-    /// On host A.
-    pub primary: Mounted,
-    /// On host B.
+    /// The primary, on host A.
+    pub primary: MountedEngine,
+    /// The secondary, on host B.
     secondary: Option<Server>,
-    side: Side,
+    config: PairConfig,
     replica: PathBuf,
     probes: u64,
 }
 
-impl Mounted {
-    /// FUSE alone over the directory of its column.
-    pub fn passthrough(rig: &Rig) -> Result<Mounted> {
+impl MountedEngine {
+    /// Mounts the FUSE layer without replication over the directory of the `fuse` column.
+    pub fn passthrough(rig: &Rig) -> Result<MountedEngine> {
         let dir = rig.dir(Column::Fuse);
-        let mut command = understudy(rig, "fuse");
+        let mut command = understudy_command(rig, "fuse");
         command.arg("mount").arg(&dir).arg("--passthrough");
-        Mounted::start(rig, "the FUSE mount", command, "fuse", dir)
+        MountedEngine::start(rig, "the FUSE mount", command, "fuse", dir)
     }
 
     fn start(
@@ -381,25 +395,25 @@ impl Mounted {
         mut command: Command,
         log: &str,
         dir: PathBuf,
-    ) -> Result<Mounted> {
+    ) -> Result<MountedEngine> {
         let log = rig.log(log);
         let server = rig
             .hosts()
             .a
             .inside(|| Server::start(name, &mut command, log, Signal::TERM))?;
-        let mounted = Mounted {
+        let mounted = MountedEngine {
             server: Some(server),
             dir,
         };
         mounted
             .server()
-            .wait_for("ready line", READY_WITHIN, is_ready)?;
+            .wait_for("`ready`", READY_TIMEOUT, is_ready)?;
         let kind = rustix::fs::statfs(&mounted.dir)
-            .with_context(|| format!("{name}: cannot look at its directory"))?
+            .with_context(|| format!("{name}: statfs of its directory failed"))?
             .f_type;
         ensure!(
             kind == FUSE_SUPER_MAGIC,
-            "{name} says `ready`, but its directory is no FUSE file system (type {kind:#x})"
+            "{name} reported `ready`, but its directory is not a FUSE mount (type {kind:#x})"
         );
         Ok(mounted)
     }
@@ -407,27 +421,27 @@ impl Mounted {
     fn server(&self) -> &Server {
         self.server
             .as_ref()
-            .expect("the server is taken in drop only")
+            .expect("the server is taken only on drop")
     }
 
-    /// Process id of the engine.
+    /// Returns the engine's PID.
     pub fn pid(&self) -> u32 {
         self.server().pid()
     }
 
-    /// Fails when the engine ended.
+    /// Fails if the engine has exited.
     pub fn check(&mut self) -> Result<()> {
         self.server
             .as_mut()
-            .expect("the server is taken in drop only")
+            .expect("the server is taken only on drop")
             .check()
     }
 }
 
-impl Drop for Mounted {
+impl Drop for MountedEngine {
     fn drop(&mut self) {
         self.server = None;
-        // Left only by an engine that had to be killed; a mount that is not there is as good.
+        // The mount remains only if the engine had to be killed. Errors are ignored.
         if is_mount_point(&self.dir) {
             let _ = rustix::mount::unmount(&self.dir, UnmountFlags::DETACH);
         }
@@ -435,32 +449,34 @@ impl Drop for Mounted {
 }
 
 impl Pair {
-    /// Starts both engines, encrypted with a fresh key, and waits until they are in sync.
-    pub fn start(rig: &Rig, side: Side) -> Result<Pair> {
+    /// Starts both engines with an encrypted connection and waits until they are in sync.
+    pub fn start(rig: &Rig, config: PairConfig) -> Result<Pair> {
         let key = rig.path("key");
         if !key.exists() {
-            run(understudy(rig, side.nodes[0]).arg("keygen").arg(&key))?;
+            run(understudy_command(rig, config.nodes[0])
+                .arg("keygen")
+                .arg(&key))?;
         }
-        let secondary = receive(rig, &key, side)?;
-        let replica = rig.path(side.replica);
+        let secondary = start_secondary(rig, &key, config)?;
+        let replica = rig.path(config.replica);
         let pair = Pair {
-            primary: Pair::primary(rig, side)?,
+            primary: Pair::start_primary(rig, config)?,
             secondary: Some(secondary),
-            side,
+            config,
             replica,
             probes: 0,
         };
-        pair.in_sync()?;
+        pair.wait_in_sync()?;
         pair.check_transport(rig)?;
         Ok(pair)
     }
 
     /// Fails if an engine has fallen back to another transport than its column names.
     fn check_transport(&self, rig: &Rig) -> Result<()> {
-        let Some(expected) = self.side.transport else {
+        let Some(expected) = self.config.transport else {
             return Ok(());
         };
-        for node in self.side.nodes {
+        for node in self.config.nodes {
             let status = status(rig, node)?;
             let transport = status
                 .pointer("/transport")
@@ -473,28 +489,30 @@ impl Pair {
         Ok(())
     }
 
-    /// The primary alone, until it is mounted.
-    fn primary(rig: &Rig, side: Side) -> Result<Mounted> {
-        let dir = rig.dir(side.column);
-        let mut command = understudy(rig, side.nodes[0]);
-        command
-            .arg("mount")
-            .arg(&dir)
-            .arg("--to")
-            .arg(rig.hosts().b.at(rig.via(side.port)).to_string());
+    /// Starts the primary and waits until its directory is mounted.
+    fn start_primary(rig: &Rig, config: PairConfig) -> Result<MountedEngine> {
+        let dir = rig.dir(config.column);
+        let mut command = understudy_command(rig, config.nodes[0]);
+        command.arg("mount").arg(&dir).arg("--to").arg(
+            rig.hosts()
+                .b
+                .socket_addr(rig.effective_port(config.port))
+                .to_string(),
+        );
         command
             .arg("--key")
             .arg(rig.path("key"))
-            .args(["--name", "bench", "--ack", side.ack, "--json"])
-            .args(side.transport_args());
+            .args(["--name", "bench", "--ack", config.ack, "--json"])
+            .args(config.transport_args());
         if rig.regime() == Regime::LowLatency {
             command.arg("--low-latency");
         }
-        Mounted::start(rig, "the primary", command, side.nodes[0], dir)
+        MountedEngine::start(rig, "the primary", command, config.nodes[0], dir)
     }
 
-    /// Empties the replica: the next start copies everything. No pair may run.
-    pub fn forget_replica(rig: &Rig) -> Result<()> {
+    /// Empties the secondary's directory and state, so that the next start copies everything. The
+    /// pair must not be running.
+    pub fn reset_replica(rig: &Rig) -> Result<()> {
         for name in [OURS.replica, "secondary-state"] {
             let path = rig.path(name);
             if path.exists() {
@@ -504,73 +522,74 @@ impl Pair {
         Ok(fs::create_dir(rig.path(OURS.replica))?)
     }
 
-    /// Process id of the secondary's engine.
+    /// Returns the PID of the secondary's engine.
     pub fn secondary_pid(&self) -> Result<u32> {
         Ok(self
             .secondary
             .as_ref()
-            .context("the secondary was lost")?
+            .context("the secondary is not running")?
             .pid())
     }
 
-    /// Memory that the primary and the secondary have had at most, in MB.
-    pub fn peaks(&self) -> Result<[f64; 2]> {
+    /// Returns the peak memory use of the primary and the secondary, in MB.
+    pub fn peak_memory(&self) -> Result<[f64; 2]> {
         Ok([
             process::memory(self.primary.pid())?.peak,
             process::memory(self.secondary_pid()?)?.peak,
         ])
     }
 
-    /// Kills the secondary and waits until the primary goes on alone.
-    pub fn lose_secondary(&mut self) -> Result<()> {
+    /// Kills the secondary and waits until the primary is degraded.
+    pub fn kill_secondary(&mut self) -> Result<()> {
         self.secondary
             .take()
-            .context("the secondary was lost already")?
+            .context("the secondary has already been stopped")?
             .kill()?;
         self.primary
             .server()
-            .wait_for("state ALONE", READY_WITHIN, |line| is_state(line, "ALONE"))
+            .wait_for("state ALONE", READY_TIMEOUT, |line| is_state(line, "ALONE"))
     }
 
-    /// The secondary ends in order; the primary goes on alone.
+    /// Stops the secondary cleanly and waits until the primary is degraded.
     pub fn stop_secondary(&mut self) -> Result<()> {
         drop(
             self.secondary
                 .take()
-                .context("the secondary was lost already")?,
+                .context("the secondary has already been stopped")?,
         );
         self.primary
             .server()
-            .wait_for("state ALONE", READY_WITHIN, |line| is_state(line, "ALONE"))
+            .wait_for("state ALONE", READY_TIMEOUT, |line| is_state(line, "ALONE"))
     }
 
-    /// Starts the secondary again. Gives the time from the moment they are connected until they are in sync.
-    pub fn secondary_returns(&mut self, rig: &Rig) -> Result<Duration> {
-        self.resync_begins(rig)?;
+    /// Restarts the secondary. Returns the time from the connection until the pair is in sync.
+    pub fn restart_secondary(&mut self, rig: &Rig) -> Result<Duration> {
+        self.start_resync(rig)?;
         let start = Instant::now();
-        self.in_sync()?;
+        self.wait_in_sync()?;
         Ok(start.elapsed())
     }
 
-    /// Starts the secondary again, until they are connected.
-    pub fn resync_begins(&mut self, rig: &Rig) -> Result<()> {
-        self.secondary = Some(receive(rig, &rig.path("key"), self.side)?);
+    /// Restarts the secondary and waits until the resync has started.
+    pub fn start_resync(&mut self, rig: &Rig) -> Result<()> {
+        self.secondary = Some(start_secondary(rig, &rig.path("key"), self.config)?);
         let server = self.primary.server();
-        server.wait_for("resync", IN_SYNC_WITHIN, |line| {
+        server.wait_for("resync", CONNECT_TIMEOUT, |line| {
             json_field(line, "reason_code").is_some_and(|code| code == "resync")
         })
     }
 
-    /// Waits until the resync has ended.
-    pub fn in_sync(&self) -> Result<()> {
+    /// Waits until the resync has finished.
+    pub fn wait_in_sync(&self) -> Result<()> {
         self.primary
             .server()
-            .wait_for("state PRIM, in sync,", RESYNC_WITHIN, |line| {
+            .wait_for("state PRIM (in sync)", RESYNC_TIMEOUT, |line| {
                 is_state(line, "PRIM")
             })
     }
 
-    /// Whether they are in sync already; forgets earlier lines.
+    /// Returns true if the primary has reported `PRIM` since its output was last read. Consumes
+    /// that output.
     pub fn is_in_sync(&self) -> bool {
         self.primary
             .server()
@@ -579,9 +598,10 @@ impl Pair {
             .any(|line| is_state(line, "PRIM"))
     }
 
-    /// The primary is killed while alone and starts again; the secondary waits for it. Gives the time from its start
-    /// until they are in sync: recovery of the log included.
-    pub fn primary_returns(
+    /// Kills the degraded primary, calls `reboot`, and starts the secondary and then the primary.
+    /// Returns the time from the primary's start until the pair is in sync, including the recovery
+    /// of the activity log.
+    pub fn crash_and_restart_primary(
         self,
         rig: &Rig,
         reboot: impl FnOnce() -> Result<()>,
@@ -589,7 +609,7 @@ impl Pair {
         let Pair {
             mut primary,
             secondary,
-            side,
+            config,
             replica,
             probes,
         } = self;
@@ -597,50 +617,53 @@ impl Pair {
         primary
             .server
             .take()
-            .context("the primary ended already")?
+            .context("the primary has already exited")?
             .kill()?;
         drop(primary);
         reboot()?;
-        let secondary = receive(rig, &rig.path("key"), side)?;
+        let secondary = start_secondary(rig, &rig.path("key"), config)?;
         let start = Instant::now();
-        let primary = Pair::primary(rig, side)?;
+        let primary = Pair::start_primary(rig, config)?;
         let pair = Pair {
             primary,
             secondary: Some(secondary),
-            side,
+            config,
             replica,
             probes,
         };
-        pair.in_sync()?;
+        pair.wait_in_sync()?;
         Ok((pair, start.elapsed()))
     }
 
-    /// Waits until nothing is marked any more: whoever was in sync for a while is at rest.
-    pub fn rest(&self, rig: &Rig) -> Result<()> {
-        let end = Instant::now() + REST_WITHIN;
+    /// Waits until almost nothing is marked dirty, as in a pair that has been in sync for a while.
+    pub fn wait_until_idle(&self, rig: &Rig) -> Result<()> {
+        let deadline = Instant::now() + IDLE_TIMEOUT;
         loop {
-            let said = run(understudy(rig, self.side.nodes[0]).args([
+            let output = run(understudy_command(rig, self.config.nodes[0]).args([
                 "resync",
                 "bench",
                 "--estimate",
                 "--json",
             ]))?;
-            let marked: Value = serde_json::from_str(&said)
-                .with_context(|| format!("the estimate is unknown: {said}"))?;
-            let count = |field: &str| marked[field].as_u64().unwrap_or(u64::MAX);
-            if marked["everything"] == false
-                && count("directories") + count("files") + count("attributes") < AT_REST
+            let estimate: Value = serde_json::from_str(&output)
+                .with_context(|| format!("cannot parse the resync estimate: {output}"))?;
+            let count = |field: &str| estimate[field].as_u64().unwrap_or(u64::MAX);
+            if estimate["everything"] == false
+                && count("directories") + count("files") + count("attributes") < IDLE_DIRTY_LIMIT
             {
                 return Ok(());
             }
-            ensure!(Instant::now() < end, "much is marked still: {marked}");
-            std::thread::sleep(Duration::from_millis(50)); // there is no event to wait on from outside
+            ensure!(
+                Instant::now() < deadline,
+                "timed out waiting for dirty regions to clear: {estimate}"
+            );
+            std::thread::sleep(Duration::from_millis(50)); // The engine offers no event to wait for.
         }
     }
 
-    /// The primary's counters, as status shows them.
+    /// Returns the counters from the primary's status.
     pub fn counters(&self, rig: &Rig) -> Result<Value> {
-        let status = status(rig, self.side.nodes[0])?;
+        let status = status(rig, self.config.nodes[0])?;
         let counters = status
             .pointer("/counters")
             .or_else(|| status.pointer("/modules/0/counters"));
@@ -649,43 +672,45 @@ impl Pair {
             .with_context(|| format!("status has no counters: {status}"))
     }
 
-    /// `understudy verify`, until it has ended.
+    /// Runs `understudy verify` to completion.
     pub fn verify(&self, rig: &Rig) -> Result<()> {
-        run(understudy(rig, self.side.nodes[0]).args(["verify", "bench", "--json"])).map(drop)
+        run(understudy_command(rig, self.config.nodes[0]).args(["verify", "bench", "--json"]))
+            .map(drop)
     }
 
-    /// Fails when an engine ended or the primary went on alone.
+    /// Fails if an engine has exited or the primary has become degraded.
     pub fn check(&mut self) -> Result<()> {
         self.primary.check()?;
         self.secondary
             .as_mut()
-            .context("the secondary was lost")?
+            .context("the secondary is not running")?
             .check()?;
-        let lost = self
+        let degraded_line = self
             .primary
             .server()
             .new_lines()
             .into_iter()
             .find(|line| is_state(line, "ALONE"));
-        if let Some(line) = lost {
-            bail!("the pair fell out of sync while measured: {line}");
+        if let Some(line) = degraded_line {
+            bail!("the pair lost sync during the measurement: {line}");
         }
-        self.probe()
+        self.check_replication()
     }
 
-    /// A write that has returned is on the other side: figures of a pair that does not replicate would be fine ones.
-    fn probe(&mut self) -> Result<()> {
+    /// Checks that a completed write is on the secondary. A pair that does not replicate would
+    /// produce misleadingly good results.
+    fn check_replication(&mut self) -> Result<()> {
         self.probes += 1;
         let text = self.probes.to_string();
-        let mut file = fs::File::create(self.primary.dir.join(PROBE))?;
+        let mut file = fs::File::create(self.primary.dir.join(PROBE_FILE))?;
         file.write_all(text.as_bytes())?;
-        if self.side.ack == FSYNC.ack {
+        if self.config.ack == FSYNC.ack {
             file.sync_data()?;
         }
-        if self.side.ack == ASYNC.ack {
-            std::thread::sleep(Duration::from_secs(1)); // as far as it may lag
+        if self.config.ack == ASYNC.ack {
+            std::thread::sleep(Duration::from_secs(1)); // The maximum replication lag.
         }
-        let found = fs::read_to_string(self.replica.join(PROBE))
+        let found = fs::read_to_string(self.replica.join(PROBE_FILE))
             .context("the secondary lacks a file that was written")?;
         ensure!(
             found == text,
@@ -697,40 +722,41 @@ impl Pair {
 
 /// Returns the output of `understudy status --json` on `node`.
 fn status(rig: &Rig, node: &str) -> Result<Value> {
-    let output = run(understudy(rig, node).args(["status", "bench", "--json"]))?;
+    let output = run(understudy_command(rig, node).args(["status", "bench", "--json"]))?;
     serde_json::from_str(&output).with_context(|| format!("cannot parse the status: {output}"))
 }
 
-fn receive(rig: &Rig, key: &Path, side: Side) -> Result<Server> {
-    let mut command = understudy(rig, side.nodes[1]);
+fn start_secondary(rig: &Rig, key: &Path, config: PairConfig) -> Result<Server> {
+    let mut command = understudy_command(rig, config.nodes[1]);
     command
         .arg("receive")
-        .arg(rig.path(side.replica))
+        .arg(rig.path(config.replica))
         .arg("--listen")
-        .arg(rig.hosts().b.at(side.port).to_string());
+        .arg(rig.hosts().b.socket_addr(config.port).to_string());
     command
         .arg("--key")
         .arg(key)
         .args(["--name", "bench", "--json"])
-        .args(side.transport_args());
-    let log = rig.log(side.nodes[1]);
+        .args(config.transport_args());
+    let log = rig.log(config.nodes[1]);
     let server = rig
         .hosts()
         .b
         .inside(|| Server::start("the secondary", &mut command, log, Signal::TERM))?;
-    server.wait_for("ready line", READY_WITHIN, is_ready)?;
+    server.wait_for("`ready`", READY_TIMEOUT, is_ready)?;
     Ok(server)
 }
 
-/// The binary with state and run directories of its own: two nodes live on this machine.
-fn understudy(rig: &Rig, node: &str) -> Command {
-    let earlier = rig
-        .context
+/// Returns a command for the binary with the configuration, state and run directories of `node`,
+/// because both nodes run on this machine.
+fn understudy_command(rig: &Rig, node: &str) -> Command {
+    let before_binary = rig
+        .settings
         .options
         .before
         .as_deref()
         .filter(|_| BEFORE.nodes.contains(&node) || FSYNC_BEFORE.nodes.contains(&node));
-    let mut command = Command::new(earlier.unwrap_or(rig.binary()));
+    let mut command = Command::new(before_binary.unwrap_or(rig.binary()));
     for option in ["config", "state", "run"] {
         command
             .arg(format!("--{option}"))
@@ -744,7 +770,7 @@ fn is_ready(line: &str) -> bool {
 }
 
 fn is_state(line: &str, state: &str) -> bool {
-    json_field(line, "state").is_some_and(|word| word == state)
+    json_field(line, "state").is_some_and(|value| value == state)
 }
 
 fn json_field(line: &str, field: &str) -> Option<String> {
@@ -754,13 +780,13 @@ fn json_field(line: &str, field: &str) -> Option<String> {
 
 fn is_mount_point(dir: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
-    // A dead FUSE mount cannot even be looked at: that is one as well.
-    let Ok(here) = std::fs::metadata(dir) else {
+    // `stat` fails on a dead FUSE mount, which counts as a mount point.
+    let Ok(metadata) = std::fs::metadata(dir) else {
         return true;
     };
     dir.parent()
         .and_then(|parent| std::fs::metadata(parent).ok())
-        .is_some_and(|above| above.dev() != here.dev())
+        .is_some_and(|parent_metadata| parent_metadata.dev() != metadata.dev())
 }
 
 #[cfg(test)]
@@ -768,7 +794,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_the_contract_are_understood() {
+    fn parses_ready_and_state_lines() {
         let state =
             r#"{"schema":1,"event":"state","state":"PRIM","data":"uptodate","reason":"in sync"}"#;
         assert!(

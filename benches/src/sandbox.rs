@@ -1,10 +1,12 @@
-//! Leaves nothing behind: the measuring process lives in its own pid, mount and IPC namespaces.
+//! Runs the measuring process in private PID, mount and IPC namespaces, so that it leaves nothing
+//! behind.
 //!
-//! The program starts itself again inside them. When that inner process ends, however it ends, the kernel ends every
-//! server it started and drops every mount and network namespace it made; the outer one then removes the data.
-//! The inner one ends when its standard input closes, so it does not outlive the outer one even after a `kill -9`.
+//! The program re-executes itself inside the namespaces. When this inner process exits for any
+//! reason, the kernel kills every server that it started and drops its mounts and network
+//! namespaces. The outer process then removes the data. The inner process exits when its standard
+//! input closes, so it does not outlive the outer one even after `kill -9`.
 //!
-//! Puts the processors into the regime that is measured; everything started later inherits it.
+//! This module also applies the CPU regime, which everything started afterwards inherits.
 
 use crate::options::Regime;
 use anyhow::{Context, Result, bail};
@@ -16,13 +18,14 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
-/// First argument of the inner process.
+/// The first argument of the inner process.
 pub const INNER: &str = "__inner";
-const LOCK: &str = "lock";
-/// Where the data can be mounted: reachable by other users (PostgreSQL runs as its own) even when the build directory is not.
-const ANCHORS: [&str; 3] = ["/mnt", "/media", "/srv"];
+const LOCK_FILE: &str = "lock";
+/// Candidate mount points for the data directory. Other users (PostgreSQL has its own) can access
+/// them even if they cannot access the build directory.
+const MOUNT_POINTS: [&str; 3] = ["/mnt", "/media", "/srv"];
 
-/// The data directory of one run, removed with it.
+/// The data directory of one run. It is removed on drop.
 struct RunDir {
     path: PathBuf,
     _lock: File,
@@ -36,7 +39,7 @@ impl RunDir {
         remove_stale(&parent)?;
         let path = parent.join(format!("run-{}", std::process::id()));
         fs::create_dir(&path)?;
-        let lock = File::create(path.join(LOCK))?;
+        let lock = File::create(path.join(LOCK_FILE))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
         Ok(RunDir { path, _lock: lock })
     }
@@ -45,33 +48,32 @@ impl RunDir {
 impl Drop for RunDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.path) {
-            eprintln!(
-                "benches: {} could not be removed: {error}",
-                self.path.display()
-            );
+            eprintln!("benches: failed to remove {}: {error}", self.path.display());
         }
     }
 }
 
-/// Removes what a killed run left: a run directory whose lock nobody holds.
+/// Removes the directories left by killed runs, which are those whose lock is free.
 fn remove_stale(parent: &Path) -> Result<()> {
     for entry in fs::read_dir(parent)? {
         let entry = entry?;
-        let ours = entry.file_name().to_string_lossy().starts_with("run-");
-        let Ok(lock) = File::open(entry.path().join(LOCK)) else {
+        let is_run_dir = entry.file_name().to_string_lossy().starts_with("run-");
+        let Ok(lock) = File::open(entry.path().join(LOCK_FILE)) else {
             continue;
         };
-        if ours && rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
+        if is_run_dir && rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
+        {
             fs::remove_dir_all(entry.path())?;
         }
     }
     Ok(())
 }
 
-/// The outer process: runs the inner one with the same arguments and cleans up after it.
+/// Runs the inner process with the same arguments and cleans up after it. Called in the outer
+/// process.
 pub fn run_inside(parent: &Path, binary: &Path) -> Result<u8> {
     if !rustix::process::getuid().is_root() {
-        bail!("namespaces and mounts need root: run it as root");
+        bail!("namespaces and mounts require root; run the benchmarks as root");
     }
     let run = RunDir::new(parent)?;
     let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM, SIGHUP])?;
@@ -89,22 +91,22 @@ pub fn run_inside(parent: &Path, binary: &Path) -> Result<u8> {
         .arg(INNER)
         .arg(&run.path)
         .args(std::env::args_os().skip(1))
-        // For the hosts with daemons.
+        // Used by the simulated hosts of cluster benchmarks.
         .env("UNDERSTUDY_TEST_DIR", run.path.join("hosts"))
         .env("UNDERSTUDY_HAND", std::env::current_exe()?)
         .env("UNDERSTUDY_BIN", binary)
         .stdin(Stdio::piped())
         .spawn()
         .context("cannot start `unshare`: install util-linux")?;
-    let leash = inner.stdin.take();
-    let closer = signals.handle();
+    let inner_stdin = inner.stdin.take();
+    let signal_handle = signals.handle();
     let watcher = std::thread::spawn(move || {
         let interrupted = signals.forever().next().is_some();
-        drop(leash);
+        drop(inner_stdin);
         interrupted
     });
     let status = inner.wait()?;
-    closer.close();
+    signal_handle.close();
     let interrupted = watcher.join().unwrap_or(true);
     Ok(exit_code(status, interrupted))
 }
@@ -120,25 +122,29 @@ fn exit_code(status: ExitStatus, interrupted: bool) -> u8 {
     }
 }
 
-/// The inner process, first thing: end with the outer one, and put the data where every user can reach it.
+/// Initialises the inner process: ties its lifetime to the outer process, and mounts the data where
+/// every user can access it. Returns the mount point.
 pub fn enter(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
     std::thread::spawn(|| {
-        // Nothing is ever written there: the read ends when the outer process lets go or dies.
+        // Nothing is ever written to the pipe. The read returns when the outer process closes it or
+        // dies.
         let _ = std::io::stdin().read(&mut [0]);
         std::process::exit(130);
     });
-    let anchor = ANCHORS
+    let mount_point = MOUNT_POINTS
         .into_iter()
         .map(Path::new)
-        .find(|anchor| {
-            anchor.is_dir()
-                && !data.starts_with(anchor)
-                && !needed.iter().any(|p| p.starts_with(anchor))
+        .find(|mount_point| {
+            mount_point.is_dir()
+                && !data.starts_with(mount_point)
+                && !needed.iter().any(|p| p.starts_with(mount_point))
         })
-        .with_context(|| format!("no free directory among {ANCHORS:?} to mount the data at"))?;
-    rustix::mount::mount_bind(data, anchor)
-        .with_context(|| format!("cannot mount the data at {}", anchor.display()))?;
-    // PostgreSQL's shared memory files would survive its death.
+        .with_context(|| {
+            format!("none of {MOUNT_POINTS:?} is available as a mount point for the data")
+        })?;
+    rustix::mount::mount_bind(data, mount_point)
+        .with_context(|| format!("cannot mount the data at {}", mount_point.display()))?;
+    // Use a private /dev/shm, because PostgreSQL's shared memory files would outlive it.
     rustix::mount::mount(
         "tmpfs",
         "/dev/shm",
@@ -146,39 +152,39 @@ pub fn enter(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
         rustix::mount::MountFlags::empty(),
         None,
     )?;
-    Ok(anchor.to_path_buf())
+    Ok(mount_point.to_path_buf())
 }
 
-const LATENCY: &str = "/dev/cpu_dma_latency";
+const CPU_DMA_LATENCY: &str = "/dev/cpu_dma_latency";
 
-/// Keeps the regime while it lives.
-pub struct Held {
+/// Keeps the CPU regime in effect until it is dropped.
+pub struct RegimeGuard {
     _latency: Option<File>,
 }
 
-/// Enters `regime`; before any thread or process is started that is to have it.
-pub fn set_regime(regime: Regime) -> Result<Held> {
+/// Applies `regime`. Call this before starting any thread or process that must inherit it.
+pub fn set_regime(regime: Regime) -> Result<RegimeGuard> {
     match regime {
-        Regime::AsIs => Ok(Held { _latency: None }),
+        Regime::AsIs => Ok(RegimeGuard { _latency: None }),
         Regime::LowLatency => {
             let mut file = OpenOptions::new()
                 .write(true)
-                .open(LATENCY)
-                .with_context(|| format!("cannot open {LATENCY}"))?;
+                .open(CPU_DMA_LATENCY)
+                .with_context(|| format!("cannot open {CPU_DMA_LATENCY}"))?;
             file.write_all(&0_i32.to_ne_bytes())?;
-            Ok(Held {
+            Ok(RegimeGuard {
                 _latency: Some(file),
-            }) // the kernel forgets it when the file is closed
+            }) // The kernel drops the request when the file is closed.
         }
         Regime::OneCpu => {
             let allowed = rustix::thread::sched_getaffinity(None)?;
             let first = (0..CpuSet::MAX_CPU)
                 .find(|cpu| allowed.is_set(*cpu))
-                .context("no processor is allowed")?;
-            let mut one = CpuSet::new();
-            one.set(first);
-            rustix::thread::sched_setaffinity(None, &one)?;
-            Ok(Held { _latency: None })
+                .context("the CPU affinity mask is empty")?;
+            let mut single_cpu = CpuSet::new();
+            single_cpu.set(first);
+            rustix::thread::sched_setaffinity(None, &single_cpu)?;
+            Ok(RegimeGuard { _latency: None })
         }
     }
 }

@@ -1,39 +1,41 @@
-//! Readings, the ratios between columns, and the aims they are held against.
+//! Readings, the ratios between columns, and the performance targets ("aims") that they are checked
+//! against.
 //!
-//! A machine with two noisy cores has no stable absolute figures, but two columns measured seconds apart in the same
-//! round share most of the noise. So a ratio is taken in every round, and the median of those is what counts.
+//! Absolute results are unstable on a machine with two noisy cores, but two columns measured
+//! seconds apart in the same round share most of the noise. A ratio is therefore computed for every
+//! round, and the median of these ratios is the result.
 
 use crate::options::Column;
 use crate::options::Regime;
 use std::collections::BTreeMap;
 
-/// What one column gave in one round, by the metric's name.
+/// The results of one column in one round, by metric name.
 pub type Readings = BTreeMap<&'static str, f64>;
 
-/// What all columns gave in one round.
+/// The results of all columns in one round.
 pub type Round = BTreeMap<Column, Readings>;
 
-/// One figure that a bench reports.
+/// A quantity that a benchmark reports.
 #[derive(Clone, Copy, Debug)]
 pub struct Metric {
-    /// Its name in the table and in JSON.
+    /// The name in the table and in JSON.
     pub name: &'static str,
-    /// Unit of the reading.
+    /// The unit of the reading.
     pub unit: &'static str,
 }
 
-/// What the ratio must be.
+/// The limit for a ratio or reading.
 #[derive(Clone, Copy, Debug)]
 pub enum Bound {
-    /// Times, sizes: less is better.
+    /// An upper limit, for times and sizes.
     AtMost(f64),
-    /// Rates: more is better.
+    /// A lower limit, for rates.
     AtLeast(f64),
 }
 
 impl Bound {
-    /// Whether `value` is within the bound.
-    pub fn holds(self, value: f64) -> bool {
+    /// Returns true if `value` is within the bound.
+    pub fn is_met_by(self, value: f64) -> bool {
         match self {
             Bound::AtMost(limit) => value <= limit,
             Bound::AtLeast(limit) => value >= limit,
@@ -46,33 +48,33 @@ pub const SOCKET_RATE: Bound = Bound::AtLeast(0.95);
 /// The same target for a latency.
 pub const SOCKET_LATENCY: Bound = Bound::AtMost(1.05);
 
-/// What a column is compared with.
+/// The baseline that a column is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reference {
     /// Another column of the same round.
     To(Column),
-    /// Nothing: the reading itself is bounded.
+    /// No baseline: the bound applies to the reading itself.
     Itself,
 }
 
-/// One line of the table of aims.
+/// A performance target.
 #[derive(Clone, Copy, Debug)]
 pub struct Aim {
-    /// Which figure.
+    /// The name of the metric.
     pub metric: &'static str,
     pub column: Column,
-    /// Divided by which.
+    /// The baseline that the reading is divided by.
     pub reference: Reference,
-    /// Must be what.
+    /// The limit for the result.
     pub bound: Bound,
-    /// In which regimes; empty means all.
+    /// The regimes in which the target applies; empty means all.
     pub regimes: &'static [Regime],
-    /// Of the 95th percentile of the rounds, not of their median.
-    pub tail: bool,
+    /// Check the 95th percentile of the rounds instead of their median.
+    pub uses_p95: bool,
 }
 
 impl Aim {
-    /// An aim for our column that holds in every regime.
+    /// Returns a target for the `ours` column that applies in every regime.
     pub const fn ours(metric: &'static str, reference: Reference, bound: Bound) -> Aim {
         Aim {
             metric,
@@ -80,11 +82,11 @@ impl Aim {
             reference,
             bound,
             regimes: &[],
-            tail: false,
+            uses_p95: false,
         }
     }
 
-    /// The same for the column with `ack = fsync`.
+    /// Like [`Aim::ours`], for the `fsync` column.
     pub const fn fsync(metric: &'static str, reference: Reference, bound: Bound) -> Aim {
         Aim {
             column: Column::Fsync,
@@ -105,48 +107,49 @@ impl Aim {
         }
     }
 
-    /// The same for the 95th percentile of our reading.
-    pub const fn tail(metric: &'static str, bound: Bound) -> Aim {
+    /// Returns a target for the 95th percentile of the `ours` column's own reading.
+    pub const fn p95(metric: &'static str, bound: Bound) -> Aim {
         Aim {
-            tail: true,
+            uses_p95: true,
             ..Aim::ours(metric, Reference::Itself, bound)
         }
     }
 
-    /// What of the rounds is held against it.
-    pub fn of(&self, summary: Summary) -> f64 {
-        if self.tail {
+    /// Returns the statistic that is checked against the bound. The maximum stands in for the 95th
+    /// percentile if there are too few rounds.
+    pub fn statistic(&self, summary: Summary) -> f64 {
+        if self.uses_p95 {
             summary.p95.unwrap_or(summary.max)
         } else {
             summary.median
         }
     }
 
-    /// Whether the aim speaks about `regime`.
-    pub fn applies(&self, regime: Regime) -> bool {
+    /// Returns true if the target applies in `regime`.
+    pub fn applies_to(&self, regime: Regime) -> bool {
         self.regimes.is_empty() || self.regimes.contains(&regime)
     }
 }
 
-/// Of fewer rounds the 95th percentile is just the largest.
-const TAIL_FROM: usize = 20;
+/// The minimum number of rounds for a 95th percentile. With fewer, it would equal the maximum.
+const MIN_ROUNDS_FOR_P95: usize = 20;
 
-/// Median and range of one series.
+/// The median and range of one series.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
 pub struct Summary {
-    /// The middle one, or the mean of the middle two.
+    /// The middle value, or the mean of the two middle values.
     pub median: f64,
-    /// Smallest.
+    /// The smallest value.
     pub min: f64,
-    /// Largest.
+    /// The largest value.
     pub max: f64,
-    /// Not exceeded by 95 of 100; there from 20 rounds on.
+    /// The 95th percentile; `None` for fewer than 20 rounds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub p95: Option<f64>,
 }
 
 impl Summary {
-    /// `None` when there is nothing to summarise.
+    /// Summarises `values`. Returns `None` if there are none.
     pub fn of(values: &[f64]) -> Option<Summary> {
         let mut sorted = values.to_vec();
         sorted.sort_by(f64::total_cmp);
@@ -158,7 +161,7 @@ impl Summary {
             (sorted[mid - 1] + sorted[mid]) / 2.0
         };
         let rank = (sorted.len() * 95).div_ceil(100);
-        let p95 = (sorted.len() >= TAIL_FROM).then(|| sorted[rank - 1]);
+        let p95 = (sorted.len() >= MIN_ROUNDS_FOR_P95).then(|| sorted[rank - 1]);
         Some(Summary {
             median,
             min,
@@ -168,14 +171,14 @@ impl Summary {
     }
 }
 
-/// All rounds of one bench.
+/// All rounds of one benchmark.
 #[derive(Clone, Debug, Default)]
 pub struct Series {
     rounds: Vec<Round>,
 }
 
 impl Series {
-    /// Rounds so far.
+    /// Returns the number of rounds so far.
     pub fn len(&self) -> usize {
         self.rounds.len()
     }
@@ -185,7 +188,8 @@ impl Series {
         self.rounds.push(round);
     }
 
-    /// The readings of one figure in one column, round by round; rounds without it are left out.
+    /// Returns the readings of one metric in one column, by round. Rounds without a reading are
+    /// omitted.
     pub fn values(&self, column: Column, metric: &str) -> Vec<f64> {
         self.rounds
             .iter()
@@ -193,7 +197,7 @@ impl Series {
             .collect()
     }
 
-    /// Per-round ratios of `column` to `reference`.
+    /// Returns the per-round ratios of `column` to `reference`.
     pub fn ratios(&self, metric: &str, column: Column, reference: Reference) -> Vec<f64> {
         let ratio = |round| {
             let value = reading(round, column, metric)?;
@@ -225,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ratio_is_taken_in_each_round_before_the_median() {
+    fn ratios_are_computed_per_round_before_median() {
         let mut series = Series::default();
         for (plain, ours) in [(100.0, 50.0), (10.0, 6.0), (1000.0, 400.0)] {
             series.push(round(plain, ours));
@@ -243,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_without_the_reference_gives_no_ratio() {
+    fn round_without_reference_has_no_ratio() {
         let mut series = Series::default();
         series.push(round(0.0, 5.0));
         assert!(
@@ -263,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_of_an_even_number_lies_between() {
+    fn even_count_median_is_mean_of_middle_values() {
         assert_eq!(
             Summary::of(&[4.0, 1.0, 2.0, 3.0]).map(|s| s.median),
             Some(2.5)
@@ -272,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_is_what_95_of_100_do_not_exceed() {
+    fn p95_uses_nearest_rank_from_twenty_rounds() {
         let rounds =
             |n: u32| Summary::of(&(1..=n).map(f64::from).collect::<Vec<_>>()).and_then(|s| s.p95);
         assert_eq!(
@@ -283,7 +287,7 @@ mod tests {
 
     #[test]
     fn bounds_include_their_limit() {
-        assert!(Bound::AtMost(1.25).holds(1.25) && !Bound::AtMost(1.25).holds(1.26));
-        assert!(Bound::AtLeast(0.45).holds(0.45) && !Bound::AtLeast(0.45).holds(0.44));
+        assert!(Bound::AtMost(1.25).is_met_by(1.25) && !Bound::AtMost(1.25).is_met_by(1.26));
+        assert!(Bound::AtLeast(0.45).is_met_by(0.45) && !Bound::AtLeast(0.45).is_met_by(0.44));
     }
 }

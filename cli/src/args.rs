@@ -1,4 +1,5 @@
-//! The command line as the operator types it. Values are checked here, so that commands start from sound ones.
+//! The definition of the command line. Values are validated here, so that commands receive only
+//! valid ones.
 
 mod cluster;
 mod directory;
@@ -11,12 +12,13 @@ pub use directory::*;
 pub use setup::*;
 
 use clap::{Args, Parser, Subcommand};
-use fsrepl::node::options::Places;
+use fsrepl::node::options::RuntimeDirs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Keeps a directory identical on two servers, so that the other one can go on when one dies.
+/// Replicates directories between two servers and fails applications over when one server goes
+/// down.
 #[derive(Debug, Parser)]
 #[command(
     name = "understudy",
@@ -32,39 +34,42 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Where everything is, unless it is said.
-const CONFIG: &str = "/etc/understudy";
-const STATE: &str = "/var/lib/understudy";
-const RUN: &str = "/run/understudy";
+/// The default directories.
+const DEFAULT_CONFIG_DIR: &str = "/etc/understudy";
+const DEFAULT_STATE_DIR: &str = "/var/lib/understudy";
+const DEFAULT_RUN_DIR: &str = "/run/understudy";
 
 /// Options that every command takes.
 #[derive(Clone, Debug, Args)]
 pub struct Global {
-    /// Configuration of this node
-    #[arg(long, global = true, help_heading = "Options of every command", value_name = "DIR", default_value = CONFIG)]
+    /// Configuration directory of this node
+    #[arg(long, global = true, help_heading = "Global options", value_name = "DIR", default_value = DEFAULT_CONFIG_DIR)]
     pub config: PathBuf,
-    /// What this node keeps across reboots
-    #[arg(long, global = true, help_heading = "Options of every command", value_name = "DIR", default_value = STATE)]
+    /// Directory for state that persists across reboots
+    #[arg(long, global = true, help_heading = "Global options", value_name = "DIR", default_value = DEFAULT_STATE_DIR)]
     pub state: PathBuf,
-    /// Control sockets of what runs on this node
-    #[arg(long, global = true, help_heading = "Options of every command", value_name = "DIR", default_value = RUN)]
+    /// Directory for control sockets
+    #[arg(long, global = true, help_heading = "Global options", value_name = "DIR", default_value = DEFAULT_RUN_DIR)]
     pub run: PathBuf,
     /// Print JSON instead of text
-    #[arg(long, global = true, help_heading = "Options of every command")]
+    #[arg(long, global = true, help_heading = "Global options")]
     pub json: bool,
 }
 
 impl Global {
-    /// Everything is in its usual place.
-    pub fn usual(&self) -> bool {
-        [&self.config, &self.state, &self.run]
-            .into_iter()
-            .eq([CONFIG, STATE, RUN].map(Path::new))
+    /// Returns true if all directories have their default paths.
+    pub fn uses_default_dirs(&self) -> bool {
+        [&self.config, &self.state, &self.run].into_iter().eq([
+            DEFAULT_CONFIG_DIR,
+            DEFAULT_STATE_DIR,
+            DEFAULT_RUN_DIR,
+        ]
+        .map(Path::new))
     }
 
-    /// The directories an engine is given.
-    pub fn places(&self) -> Places {
-        Places {
+    /// Returns the directories to pass to an engine.
+    pub fn runtime_dirs(&self) -> RuntimeDirs {
+        RuntimeDirs {
             state: self.state.clone(),
             run: self.run.clone(),
         }
@@ -73,128 +78,130 @@ impl Global {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make DIR a replicated directory: every change is on the other server before it is acknowledged
+    /// Replicate DIR to another server as the primary, without a cluster
     Mount(MountArgs),
-    /// Hold the replica of a directory that another server mounts
+    /// Receive the replica of a directory as the secondary, without a cluster
     Receive(ReceiveArgs),
-    /// Show what modules and replicas do, and why
+    /// Show the state of modules and replicas, and the reason for it
     Status(StatusArgs),
-    /// Start a module, on all of its nodes
-    Start(OrderArgs),
-    /// Stop a module everywhere, or on one node: the other one takes over if it can
-    Stop(OrderArgs),
-    /// Start the application of a module anew, where it is
-    Restart(OrderArgs),
-    /// Exchange primary and secondary of a module
+    /// Start a module on all its nodes
+    Start(ModuleNodeArgs),
+    /// Stop a module on all nodes, or on one so that the other takes over if it can
+    Stop(ModuleNodeArgs),
+    /// Restart the application of a module on its current node
+    Restart(ModuleNodeArgs),
+    /// Switch over: exchange the primary and secondary roles of a module
     Swap(ModuleArgs),
-    /// Make a node primary that does not become it by itself
+    /// Make a node primary when it is not promoted automatically
     Promote(PromoteArgs),
-    /// Switch automatic failover of a module on or off
+    /// Enable or disable automatic failover for a module
     Failover(SwitchArgs),
-    /// Switch the checks of a module on or off
+    /// Enable or disable the health checks of a module
     Checks(SwitchArgs),
-    /// Forget the failures that were counted of a module
-    Reset(OrderArgs),
-    /// Cover the directories of a stopped module again, so that nobody changes one copy
-    Guard(OrderArgs),
-    /// Open the directories of a stopped module to edit; the next start brings the changes to the other node
-    Unguard(OrderArgs),
-    /// Take a server of a farm out: it gets no new clients
-    Drain(OrderArgs),
-    /// Take a server of a farm in again
-    Undrain(OrderArgs),
-    /// Wait until a module has arrived in a state
+    /// Reset the failure counters of a module
+    Reset(ModuleNodeArgs),
+    /// Make the directories of a stopped module read-only again
+    Guard(ModuleNodeArgs),
+    /// Make the directories of a stopped module writable; edits are replicated at the next start
+    Unguard(ModuleNodeArgs),
+    /// Stop sending new connections to a server of a farm
+    Drain(ModuleNodeArgs),
+    /// Resume sending new connections to a server of a farm
+    Undrain(ModuleNodeArgs),
+    /// Wait until a module reaches a state
     Wait(WaitArgs),
-    /// Show what happened to a module, and why
+    /// Show the event log of a module
     Log(LogArgs),
-    /// Ask a farm
+    /// Query the load balancing of a farm
     Farm(FarmArgs),
-    /// Replace a server that is gone for good
+    /// Replace a server that has failed permanently
     Node(NodeArgs),
-    /// Take in what has changed in the configuration's files
+    /// Apply changes in the configuration files
     Reload(ReloadArgs),
-    /// Stop everything on this node in order, because the machine goes down
+    /// Stop all modules on this node cleanly before the machine shuts down
     Shutdown(ShutdownArgs),
-    /// Collect what a helper needs to see, without anything secret
+    /// Create a support bundle that contains no secrets
     Support(SupportArgs),
     /// Flush all writes, including memory-mapped ones, to the disks of both nodes, or of the primary if no secondary is in sync
     Sync(SyncArgs),
-    /// Bring the other server up to date now, or say what that would take
+    /// Resynchronise the secondary now, or estimate the work required
     Resync(ResyncArgs),
-    /// Compare both copies while the application runs: names, attributes, and every byte
+    /// Compare names, attributes and content of both copies while the application runs
     Verify(VerifyArgs),
-    /// Show, or remove, what was kept of changes that lost against the other server's
+    /// Manage conflict copies and the pre-resync snapshot
     Kept(KeptArgs),
-    /// Make this node's replicated directories plain directories again, for good
+    /// Permanently turn this node's replicated directories back into plain directories
     Release(ReleaseArgs),
-    /// Run this node of a cluster
+    /// Run the cluster daemon on this node
     Daemon(DaemonArgs),
-    /// The engine of a module, as the daemon starts it
+    /// Run the engine of a module (started by the daemon)
     #[command(hide = true)]
     Engine(EngineArgs),
-    /// Remember for clusters, on a third host, which of their isolated nodes goes on
+    /// Run a witness on a third host, which decides which node continues after a network partition
     Witness(WitnessArgs),
-    /// Make a first configuration of a cluster on this node
+    /// Create a new cluster configuration on this node
     Init(InitArgs),
-    /// Let another machine join, without copying keys: prints a code for it
+    /// Print a one-time code with which another machine can join, without copying keys
     Invite(InviteArgs),
-    /// Join a cluster with the code of an invitation
+    /// Join a cluster with an invitation code
     Join(JoinArgs),
-    /// Look for mistakes in the configuration, compare it, carry it to other nodes
+    /// Check the configuration, compare it between nodes, or push it to them
     Config(ConfigArgs),
-    /// Open the console: prints a link that lets one browser in, once; a new server is set up there
+    /// Print a one-time login link for the web console, which can also set up a new server
     Console(ConsoleArgs),
     /// Confirm that a node is powered off when the fence agent cannot
     Fence(FenceArgs),
-    /// See whether those are told who do not look
+    /// Send a test notification
     Notify(NotifyArgs),
-    /// Make modules from templates
+    /// Create modules from templates
     Module(ModuleCommandArgs),
-    /// Make a module from the configuration of SafeKit or keepalived
+    /// Create a module from a SafeKit or keepalived configuration
     Import(ImportArgs),
-    /// Make a key file for a pair of servers
+    /// Generate a key file for a pair of servers
     Keygen(KeygenArgs),
-    /// Show all of it on this machine: a cluster of two hosts, 100,000 files, what can go wrong, and nothing lost
+    /// Run a demonstration on this machine: two hosts, 100,000 files, injected failures and a check
+    /// for lost data
     Demo(DemoArgs),
-    /// Print the completion script of a shell
+    /// Print a shell completion script
     Completions(CompletionsArgs),
     /// Print a manual page
     Man(ManArgs),
-    /// A process that the demo runs inside its hosts
+    /// Run a helper process inside one of the demo's hosts
     #[command(subcommand, hide = true)]
     DemoPart(DemoPart),
 }
 
-/// The daemon of a node.
+/// Arguments of `daemon`.
 #[derive(Clone, Debug, Args)]
 pub struct DaemonArgs {
-    /// Which node of cluster.toml this is; found by the addresses of this machine if it is not named
+    /// Name of this node in cluster.toml [default: the node that has this machine's addresses]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
 }
 
-/// One engine.
+/// Arguments of `engine`.
 #[derive(Clone, Debug, Args)]
 pub struct EngineArgs {
-    /// What the daemon has written for it
+    /// Specification file written by the daemon
     #[arg(value_name = "SPECIFICATION")]
     pub spec: PathBuf,
 }
 
 const WITNESS_EXAMPLES: &str = "\
 Examples:
-  Vote for all clusters whose witness keys are in /etc/understudy/witness:
+  Serve all clusters whose witness keys are in /etc/understudy/witness:
     understudy witness --listen 10.0.0.9:7409 --keys /etc/understudy/witness
 
-Make a cluster's witness key with `understudy keygen`; both nodes and the witness get the same file.
-Clusters are added and removed by their files, without a restart. What was granted is kept in
-`witness` in the state directory. The line `ready` on standard output says that the port is open.
-SIGTERM ends it with code 0.";
+Create a cluster's witness key with `understudy keygen`, and copy the file to both nodes and the
+witness. To add or remove a cluster, add or remove its key file; no restart is needed. Grants are
+recorded in the subdirectory `witness` of the state directory.
+
+The witness prints `ready` on standard output once the port is open. On SIGTERM, it exits with 0.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = WITNESS_EXAMPLES)]
 pub struct WitnessArgs {
-    /// Address and port of this host that the clusters' nodes connect to
+    /// Address and port on which to listen for the clusters' nodes
     #[arg(long, value_name = "IP:PORT", value_parser = address)]
     pub listen: SocketAddr,
     /// Directory with one key file (mode 0600) for each cluster
@@ -204,7 +211,7 @@ pub struct WitnessArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct KeygenArgs {
-    /// The file to make; the other server has to have the same one
+    /// Key file to create; copy it to the other server
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }
@@ -218,7 +225,7 @@ pub struct CompletionsArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct ManArgs {
-    /// The page of one command [default: the page of understudy itself]
+    /// Command whose page to print [default: the page of understudy itself]
     #[arg(value_name = "COMMAND")]
     pub command: Option<String>,
     /// Write the pages of all commands into this directory instead
@@ -226,7 +233,7 @@ pub struct ManArgs {
     pub all: Option<PathBuf>,
 }
 
-/// Applications of the demo.
+/// The application that the demo runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum DemoApp {
     Ledger,
@@ -236,120 +243,120 @@ pub enum DemoApp {
 
 #[derive(Clone, Debug, Args)]
 pub struct DemoArgs {
-    /// What runs: a ledger application of the demo's own, or a real database server that is installed here
+    /// Application to run: the built-in ledger, or a database server installed on this machine
     #[arg(long, value_enum, value_name = "APP", default_value_t = DemoApp::Ledger)]
     pub app: DemoApp,
-    /// How soon the nodes miss each other: `lan`, or `virtual` on a machine that is too busy for that
+    /// Failure detection profile; use `virtual` on a heavily loaded machine
     #[arg(long, value_name = "PROFILE", default_value = "lan", value_parser = ["fast", "lan", "virtual", "wan"])]
     pub profile: String,
-    /// Leave everything running, and say how to look around and how to remove it
+    /// Leave the demo running, and print how to explore and remove it
     #[arg(long)]
     pub keep: bool,
-    /// How many files the tree has
+    /// Number of files in the replicated tree
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=5_000_000))]
     pub files: u32,
-    /// How many seconds the application runs before its host is killed
+    /// Number of seconds for which the application runs before its host is killed
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=300))]
     pub seconds: u64,
 }
 
-/// Processes of the demo: each is this binary, started inside one of the hosts.
+/// The helper processes of the demo. Each is this binary, started inside one of the hosts.
 #[derive(Clone, Debug, Subcommand)]
 pub enum DemoPart {
-    /// The first process of a host
+    /// Run the init process of a host
     Host {
-        /// Its name
+        /// Name of the host
         name: String,
-        /// Outlives the demo
+        /// Keep running after the demo exits
         #[arg(long)]
         keep: bool,
     },
-    /// The ledger application as a service
+    /// Run the ledger application as a network service
     Serve {
-        /// Where it keeps its files
+        /// Data directory
         dir: PathBuf,
-        /// Where clients reach it
+        /// Address on which to listen for clients
         #[arg(long, value_parser = address)]
         listen: SocketAddr,
     },
-    /// Clients of the ledger application; acknowledgements go to standard output
+    /// Run clients of the ledger application, and print acknowledgements on standard output
     Client {
-        /// The application's address
+        /// Address of the application
         #[arg(value_parser = address)]
         to: SocketAddr,
-        /// How many work at once
+        /// Number of concurrent clients
         #[arg(long)]
         workers: u32,
     },
-    /// Clients of a database; acknowledgements go to standard output
+    /// Run database clients, and print acknowledgements on standard output
     SqlClient {
-        /// Which
+        /// Database product
         product: String,
-        /// Its address
+        /// Address of the database server
         #[arg(value_parser = address)]
         to: SocketAddr,
-        /// How many work at once
+        /// Number of concurrent clients
         #[arg(long)]
         workers: u32,
     },
-    /// Writes a line for everything in a tree
+    /// Print one line for each entry of a tree
     List {
-        /// The tree
+        /// Root of the tree
         dir: PathBuf,
     },
-    /// Compares a tree with the digests of what was written
+    /// Compare a tree with the digests of the files that were written
     CheckTree {
-        /// The tree
+        /// Root of the tree
         dir: PathBuf,
-        /// Path and digest of every file
+        /// File that lists the path and digest of every file
         #[arg(long)]
         manifest: PathBuf,
     },
-    /// The ledger application; acknowledgements go to standard output
+    /// Run the ledger application, and print acknowledgements on standard output
     Ledger {
-        /// Where it keeps its files
+        /// Data directory
         dir: PathBuf,
-        /// Ends by itself after this time
+        /// Exit after this number of seconds
         #[arg(long)]
         seconds: u64,
-        /// How many workers write at once
+        /// Number of concurrent writers
         #[arg(long)]
         workers: u32,
     },
-    /// Builds the tree of many files
+    /// Create a tree with many files
     Tree {
-        /// Where
+        /// Root of the tree
         dir: PathBuf,
-        /// How many files
+        /// Number of files
         #[arg(long)]
         files: u32,
-        /// Gets path and digest of every file
+        /// File to which the path and digest of every file are written
         #[arg(long)]
         manifest: PathBuf,
     },
-    /// Compares a ledger with what was acknowledged
+    /// Compare a ledger with the acknowledged transactions
     Check {
-        /// The ledger's files
+        /// Data directory of the ledger
         dir: PathBuf,
-        /// What its clients recorded
+        /// File with the acknowledgements that the clients recorded
         #[arg(long)]
         acknowledged: PathBuf,
     },
 }
 
-fn address(word: &str) -> Result<SocketAddr, String> {
-    word.parse().map_err(|_| "expected an IP address and a port, such as 10.0.0.2:7400 or [fd00::2]:7400 (names are not looked up)".into())
+fn address(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| "expected an IP address and a port, such as 10.0.0.2:7400 or [fd00::2]:7400 (host names are not resolved)".into())
 }
 
-fn duration(word: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(word) {
+fn duration(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
         Ok(time) if !time.is_zero() => Ok(time),
-        _ => Err("expected a time with its unit, such as 500ms, 1s or 2m".into()),
+        _ => Err("expected a duration with a unit, such as 500ms, 1s or 2m".into()),
     }
 }
 
-/// Bytes a second: a whole number with a unit, `/s` behind it or not.
-fn rate(word: &str) -> Result<u64, String> {
+/// Parses a rate in bytes per second: an integer with an optional unit and an optional `/s`.
+fn rate(text: &str) -> Result<u64, String> {
     const UNITS: [(&str, u64); 9] = [
         ("KiB", 1 << 10),
         ("MiB", 1 << 20),
@@ -361,12 +368,12 @@ fn rate(word: &str) -> Result<u64, String> {
         ("B", 1),
         ("", 1),
     ];
-    let size = word.strip_suffix("/s").unwrap_or(word).trim();
+    let size = text.strip_suffix("/s").unwrap_or(text).trim();
     let digits = size.len() - size.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = size.split_at(digits);
     let factor = UNITS
         .iter()
-        .find(|(known, _)| *known == unit.trim())
+        .find(|(suffix, _)| *suffix == unit.trim())
         .map(|(_, factor)| *factor);
     let bytes = number
         .parse::<u64>()
@@ -375,32 +382,32 @@ fn rate(word: &str) -> Result<u64, String> {
         .and_then(|(number, factor)| number.checked_mul(factor));
     match bytes {
         Some(bytes) if bytes > 0 => Ok(bytes),
-        _ => Err("expected a size a second, such as 50MiB/s, 800kB/s or 1GB/s".into()),
+        _ => Err("expected a rate, such as 50MiB/s, 800kB/s or 1GB/s".into()),
     }
 }
 
-/// As [`rate`], of something that is not by time, and may be nothing.
-fn budget(word: &str) -> Result<u64, String> {
-    match word.trim() {
+/// Parses a size in bytes with the same units as [`rate`]. It may be 0.
+fn budget(text: &str) -> Result<u64, String> {
+    match text.trim() {
         "0" | "0B" => Ok(0),
-        word if word.ends_with("/s") => Err("expected a size, such as 10GiB or 500MB, or 0".into()),
-        word => rate(word).map_err(|_| "expected a size, such as 10GiB or 500MB, or 0".into()),
+        text if text.ends_with("/s") => Err("expected a size, such as 10GiB or 500MB, or 0".into()),
+        text => rate(text).map_err(|_| "expected a size, such as 10GiB or 500MB, or 0".into()),
     }
 }
 
-fn pattern(word: &str) -> Result<String, String> {
-    if word.starts_with('/') && word.len() > 1 {
-        Ok(word.into())
+fn pattern(text: &str) -> Result<String, String> {
+    if text.starts_with('/') && text.len() > 1 {
+        Ok(text.into())
     } else {
-        Err("expected a pattern that starts at the top of DIR, such as /cache/** or /lock".into())
+        Err("expected a pattern anchored at the root of DIR, such as /cache/** or /lock".into())
     }
 }
 
-fn name(word: &str) -> Result<String, String> {
-    if word.is_empty() || word.chars().any(char::is_control) {
+fn name(text: &str) -> Result<String, String> {
+    if text.is_empty() || text.chars().any(char::is_control) {
         Err("expected a name without control characters".into())
     } else {
-        Ok(word.into())
+        Ok(text.into())
     }
 }
 

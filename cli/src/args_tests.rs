@@ -1,26 +1,26 @@
-//! Parsing, defaults, and what `--help` must tell an administrator.
+//! Tests of argument parsing, default values and the essential content of `--help`.
 
 use super::*;
 use clap::CommandFactory;
 use fsrepl::node::options::Ack;
 
-fn parse(words: &[&str]) -> Cli {
-    Cli::try_parse_from([&["understudy"], words].concat()).expect("good usage")
+fn parse(arguments: &[&str]) -> Cli {
+    Cli::try_parse_from([&["understudy"], arguments].concat()).expect("the arguments are valid")
 }
 
-fn refused(words: &[&str]) -> String {
-    Cli::try_parse_from([&["understudy"], words].concat())
-        .expect_err("bad usage")
+fn parse_error(arguments: &[&str]) -> String {
+    Cli::try_parse_from([&["understudy"], arguments].concat())
+        .expect_err("the arguments are invalid")
         .to_string()
 }
 
 #[test]
-fn the_definition_is_sound() {
+fn command_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn defaults_are_those_of_the_contract() {
+fn default_directories_are_stable() {
     let cli = parse(&["status"]);
     assert_eq!(cli.global.config, PathBuf::from("/etc/understudy"));
     assert_eq!(cli.global.state, PathBuf::from("/var/lib/understudy"));
@@ -36,7 +36,7 @@ fn global_options_may_follow_the_command() {
 }
 
 #[test]
-fn mount_with_everything() {
+fn mount_parses_all_options() {
     let cli = parse(&[
         "mount",
         "/srv/a b",
@@ -58,9 +58,12 @@ fn mount_with_everything() {
         "1500ms",
     ]);
     let Command::Mount(args) = cli.command else {
-        panic!("a mount")
+        panic!("expected the mount command")
     };
-    assert_eq!(args.to, Some("[fd00::2]:7400".parse().expect("an address")));
+    assert_eq!(
+        args.to,
+        Some("[fd00::2]:7400".parse().expect("valid address"))
+    );
     assert_eq!(args.ack, Ack::Disk);
     assert_eq!(args.exclude, ["/tmp/**", "/lock"]);
     assert_eq!(args.peer_timeout, Duration::from_millis(1500));
@@ -68,11 +71,11 @@ fn mount_with_everything() {
 }
 
 #[test]
-fn mount_defaults() {
+fn mount_has_expected_defaults() {
     let Command::Mount(args) =
         parse(&["mount", "d", "--to", "10.0.0.2:7400", "--insecure"]).command
     else {
-        panic!("a mount")
+        panic!("expected the mount command")
     };
     assert_eq!(
         (args.ack, args.peer_timeout),
@@ -91,9 +94,9 @@ fn passthrough_needs_no_peer() {
 
 #[test]
 fn protection_must_be_chosen_once() {
-    assert!(refused(&["mount", "d", "--to", "10.0.0.2:1"]).contains("--key"));
+    assert!(parse_error(&["mount", "d", "--to", "10.0.0.2:1"]).contains("--key"));
     assert!(
-        refused(&[
+        parse_error(&[
             "mount",
             "d",
             "--to",
@@ -104,9 +107,9 @@ fn protection_must_be_chosen_once() {
         ])
         .contains("--insecure")
     );
-    assert!(refused(&["receive", "d", "--listen", "10.0.0.2:1"]).contains("--key"));
+    assert!(parse_error(&["receive", "d", "--listen", "10.0.0.2:1"]).contains("--key"));
     assert!(
-        refused(&[
+        parse_error(&[
             "receive",
             "d",
             "--listen",
@@ -120,18 +123,18 @@ fn protection_must_be_chosen_once() {
 }
 
 #[test]
-fn values_are_checked_where_they_enter() {
+fn invalid_values_are_rejected_during_parsing() {
     let base = ["mount", "d", "--to", "10.0.0.2:1", "--insecure"];
-    for (option, value, says) in [
-        ("--peer-timeout", "1", "with its unit"),
-        ("--peer-timeout", "0s", "with its unit"),
-        ("--exclude", "tmp", "top of DIR"),
-        ("--exclude", "/", "top of DIR"),
+    for (option, value, expected) in [
+        ("--peer-timeout", "1", "with a unit"),
+        ("--peer-timeout", "0s", "with a unit"),
+        ("--exclude", "tmp", "root of DIR"),
+        ("--exclude", "/", "root of DIR"),
         ("--ack", "never", "memory"),
         ("--name", "", "name"),
     ] {
-        let error = refused(&[&base[..], &[option, value]].concat());
-        assert!(error.contains(says), "{option} {value}: {error}");
+        let error = parse_error(&[&base[..], &[option, value]].concat());
+        assert!(error.contains(expected), "{option} {value}: {error}");
     }
 }
 
@@ -143,19 +146,19 @@ fn config_check_takes_files_or_a_node() {
         panic!("config")
     };
     let ConfigCommand::Check(check) = args.command else {
-        panic!("a check")
+        panic!("expected the check subcommand")
     };
     assert_eq!((check.files.len(), check.node), (2, None));
     assert!(matches!(
         parse(&["config", "check", "--json"]).command,
         Command::Config(_)
     ));
-    assert!(refused(&["config", "check", "x.toml", "--node", "a"]).contains("--node"));
-    assert!(refused(&["config", "chekc"]).contains("check"));
+    assert!(parse_error(&["config", "check", "x.toml", "--node", "a"]).contains("--node"));
+    assert!(parse_error(&["config", "chekc"]).contains("check"));
 }
 
 #[test]
-fn help_tells_the_essentials() {
+fn help_mentions_essential_options() {
     let mut root = Cli::command();
     root.build();
     for (command, essentials) in [
@@ -188,7 +191,7 @@ fn help_tells_the_essentials() {
         ),
         ("status", &["NAME", "--json", "--run"]),
         ("sync", &["NAME", "--timeout", "disks of both"]),
-        ("config", &["check", "mistakes"]),
+        ("config", &["check", "Check the configuration"]),
         ("keygen", &["FILE", "key"]),
         (
             "demo",
@@ -206,7 +209,7 @@ fn help_tells_the_essentials() {
     ] {
         let help = root
             .find_subcommand_mut(command)
-            .expect("a command")
+            .expect("the subcommand exists")
             .render_long_help()
             .to_string();
         for word in essentials {
@@ -225,11 +228,11 @@ fn help_tells_the_essentials() {
 }
 
 #[test]
-fn orders_name_a_module_and_how_long_to_wait() {
+fn module_commands_parse_their_options() {
     let Command::Stop(args) =
         parse(&["stop", "db", "--node", "b", "--timeout", "10s", "--dry-run"]).command
     else {
-        panic!("a stop")
+        panic!("expected the stop command")
     };
     assert_eq!(
         (
@@ -241,31 +244,31 @@ fn orders_name_a_module_and_how_long_to_wait() {
     );
     assert!(args.pace.dry_run && !args.pace.no_wait);
     let Command::Promote(args) = parse(&["promote", "db", "--accept", "outdated"]).command else {
-        panic!("a promotion")
+        panic!("expected the promote command")
     };
     assert_eq!(args.accept, Some(Accept::Outdated));
-    assert!(refused(&["promote", "db", "--accept", "all"]).contains("inconsistent"));
+    assert!(parse_error(&["promote", "db", "--accept", "all"]).contains("inconsistent"));
     let Command::Failover(args) = parse(&["failover", "off", "db"]).command else {
-        panic!("a switch")
+        panic!("expected the failover command")
     };
     assert_eq!((args.to, args.order.module.as_str()), (Switch::Off, "db"));
     for before in [&[][..], &["--state", "/var/lib/x"]] {
         let Command::Wait(args) =
             parse(&[before, &["wait", "db", "--state", "prim"]].concat()).command
         else {
-            panic!("a wait")
+            panic!("expected the wait command")
         };
-        assert_eq!(args.wanted(), Some(StateWord::Prim));
+        assert_eq!(args.target_state(), Some(TargetState::Prim));
     }
-    assert!(refused(&["wait", "db", "--state", "RUNNING"]).contains("SECOND or UP"));
-    assert!(refused(&["--state", "/var/lib/x", "wait", "db"]).contains("--state"));
-    assert!(refused(&["wait", "db"]).contains("--state"));
-    assert!(refused(&["swap", "db", "--node", "b"]).contains("--node"));
-    assert!(refused(&["status", "--watch", "--check"]).contains("--check"));
+    assert!(parse_error(&["wait", "db", "--state", "RUNNING"]).contains("SECOND or UP"));
+    assert!(parse_error(&["--state", "/var/lib/x", "wait", "db"]).contains("--state"));
+    assert!(parse_error(&["wait", "db"]).contains("--state"));
+    assert!(parse_error(&["swap", "db", "--node", "b"]).contains("--node"));
+    assert!(parse_error(&["status", "--watch", "--check"]).contains("--check"));
 }
 
 #[test]
-fn what_makes_a_configuration_is_read_where_it_enters() {
+fn setup_arguments_are_validated_during_parsing() {
     let Command::Init(args) = parse(&[
         "init",
         "--name",
@@ -277,26 +280,27 @@ fn what_makes_a_configuration_is_read_where_it_enters() {
     ])
     .command
     else {
-        panic!("an init")
+        panic!("expected the init command")
     };
     assert_eq!(
         args.node[0].addresses,
-        ["10.0.0.1", "fd00::1"].map(|address| address.parse::<std::net::IpAddr>().expect("one"))
+        ["10.0.0.1", "fd00::1"]
+            .map(|address| address.parse::<std::net::IpAddr>().expect("valid address"))
     );
     for bad in ["a", "a=", "=10.0.0.1", "a=host", "a=10.0.0.1,"] {
         assert!(
-            refused(&["init", "--name", "shop", "--node", bad]).contains("alpha=10.0.0.1"),
+            parse_error(&["init", "--name", "shop", "--node", bad]).contains("alpha=10.0.0.1"),
             "{bad}"
         );
     }
     assert!(
-        refused(&["module", "create", "db", "--from", "mirror", "--set", "x"])
+        parse_error(&["module", "create", "db", "--from", "mirror", "--set", "x"])
             .contains("KEY=VALUE")
     );
 }
 
 #[test]
-fn a_witness_wants_an_address_and_keys() {
+fn witness_requires_address_and_keys() {
     let cli = parse(&[
         "witness",
         "--listen",
@@ -305,18 +309,19 @@ fn a_witness_wants_an_address_and_keys() {
         "/etc/understudy/witness",
     ]);
     let Command::Witness(args) = cli.command else {
-        panic!("a witness")
+        panic!("expected the witness command")
     };
-    assert_eq!(args.listen, "10.0.0.9:7409".parse().expect("an address"));
+    assert_eq!(args.listen, "10.0.0.9:7409".parse().expect("valid address"));
     assert_eq!(args.keys, PathBuf::from("/etc/understudy/witness"));
-    assert!(refused(&["witness", "--keys", "/k"]).contains("--listen"));
+    assert!(parse_error(&["witness", "--keys", "/k"]).contains("--listen"));
     assert!(
-        refused(&["witness", "--listen", "somewhere", "--keys", "/k"]).contains("10.0.0.2:7400")
+        parse_error(&["witness", "--listen", "somewhere", "--keys", "/k"])
+            .contains("10.0.0.2:7400")
     );
 }
 
 #[test]
-fn rates_carry_units() {
+fn rates_are_parsed_with_units() {
     let rate = |word| match parse(&[
         "mount",
         "/d",
@@ -342,7 +347,7 @@ fn rates_carry_units() {
         "99999999999GiB/s",
         "-1MiB/s",
     ] {
-        let words = refused(&[
+        let message = parse_error(&[
             "mount",
             "/d",
             "--to",
@@ -350,12 +355,12 @@ fn rates_carry_units() {
             "--insecure",
             &format!("--resync-max-rate={bad}"),
         ]);
-        assert!(words.contains("such as 50MiB/s"), "{bad}: {words}");
+        assert!(message.contains("such as 50MiB/s"), "{bad}: {message}");
     }
 }
 
 #[test]
-fn verify_takes_what_the_contract_says() {
+fn verify_accepts_only_valid_option_combinations() {
     let Command::Verify(args) = parse(&[
         "verify",
         "data",
@@ -366,11 +371,11 @@ fn verify_takes_what_the_contract_says() {
     ])
     .command
     else {
-        panic!("another command")
+        panic!("expected the verify command")
     };
     assert!(args.repair && args.direct && args.max_rate == Some(1 << 20) && !args.no_wait);
-    refused(&["verify", "data", "--stop", "--repair"]);
-    refused(&["verify", "data", "--source", "node2"]);
-    refused(&["verify", "data", "--no-preserve"]);
-    refused(&["resync", "data", "--no-preserve"]);
+    parse_error(&["verify", "data", "--stop", "--repair"]);
+    parse_error(&["verify", "data", "--source", "node2"]);
+    parse_error(&["verify", "data", "--no-preserve"]);
+    parse_error(&["resync", "data", "--no-preserve"]);
 }

@@ -1,4 +1,4 @@
-//! The one place where this crate meets the data plane's entry points.
+//! The only place where this crate calls the entry points of the data plane.
 
 use fsrepl::report::{Failure, FailureKind};
 use fsrepl::wire::keys::{Auth, KeyRing};
@@ -9,41 +9,42 @@ use std::time::Duration;
 pub use fsrepl::node::api::{self, Request};
 pub use fsrepl::node::{primary, receive};
 
-/// Keys from `key`; without a file, no protection (the arguments made sure that this was asked for).
-pub fn auth(key: Option<&Path>) -> Result<Auth, Failure> {
+/// Loads the keys from the file `key`. Without a file, returns `Auth::Insecure`. Argument parsing
+/// has ensured that `--insecure` was given in that case.
+pub fn load_auth(key: Option<&Path>) -> Result<Auth, Failure> {
     let Some(file) = key else {
         return Ok(Auth::Insecure);
     };
     match KeyRing::load(file) {
         Ok(ring) => Ok(Auth::Keys(ring)),
-        Err(why) => Err(Failure::new(
+        Err(err) => Err(Failure::new(
             FailureKind::Usage,
             "cannot use the key file",
-            why.to_string(),
-            "make one with `understudy keygen FILE`, and give both servers the same file",
+            err.to_string(),
+            "create one with `understudy keygen FILE` and copy the same file to both servers",
         )),
     }
 }
 
-/// Makes a key file; an existing one is never overwritten.
+/// Creates a key file. An existing file is never overwritten.
 pub fn keygen(file: &Path) -> Result<(), Failure> {
-    KeyRing::generate_file(file).map(|_| ()).map_err(|why| {
+    KeyRing::generate_file(file).map(|_| ()).map_err(|err| {
         Failure::new(
             FailureKind::Failed,
-            "cannot make a key file",
-            why.to_string(),
-            "name a new file in a directory that exists",
+            "cannot create a key file",
+            err.to_string(),
+            "specify a new file in an existing directory",
         )
     })
 }
 
-/// Names of the replicas whose engines run here.
+/// Returns the names of the replicas whose engines are running on this node.
 pub fn list(run: &Path) -> Result<Vec<String>, Failure> {
     Ok(fsrepl::node::control::list(run))
 }
 
-/// Asks the engine of `name`.
-pub fn ask<A: DeserializeOwned>(
+/// Sends a request to the engine `name` and returns its response.
+pub fn call<A: DeserializeOwned>(
     run: &Path,
     name: &str,
     request: &Request,

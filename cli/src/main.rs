@@ -1,4 +1,5 @@
-//! The `understudy` command: reads its arguments, runs one command, ends with the contract's exit code.
+//! The `understudy` command. It parses the arguments, runs one command, and exits with the
+//! documented exit code.
 
 mod args;
 mod commands;
@@ -15,21 +16,21 @@ use cluster::api::status as model;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    fsrepl::panics::end_the_process();
+    fsrepl::panics::install_exit_hook();
     if let Some(code) = fsrepl::node::writeback::helper::run_if_requested() {
         return code;
     }
-    let ended = match args::Cli::try_parse() {
+    let result = match args::Cli::try_parse() {
         Ok(cli) => {
-            stream::start();
+            stream::init_logging();
             commands::run(&cli)
         }
-        Err(error) => output::explain(&error).map(|()| ExitCode::SUCCESS),
+        Err(error) => output::handle_clap_error(&error).map(|()| ExitCode::SUCCESS),
     };
-    match ended {
+    match result {
         Ok(code) => code,
         Err(failure) => {
-            output::complain(&failure);
+            output::print_failure(&failure);
             ExitCode::from(failure.kind.exit_code())
         }
     }

@@ -1,4 +1,4 @@
-//! The one place where this crate talks to the daemon of a node.
+//! The client of the local daemon. All communication with the daemon goes through this module.
 
 use crate::args::Global;
 use crate::model::{ClusterStatus, ModuleStatus};
@@ -13,102 +13,112 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// For what the daemon answers from memory, or by asking another node once.
-pub const ANSWER: Duration = Duration::from_secs(40);
+/// The timeout for requests that the daemon handles from memory or with one request to another
+/// node.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Asks the daemon of this node.
-pub fn ask<A: DeserializeOwned>(
+/// Sends a request to this node's daemon and waits for the response.
+pub fn call<A: DeserializeOwned>(
     global: &Global,
     request: &Request,
     timeout: Duration,
 ) -> Result<A, Failure> {
     let directory = cluster::daemon::socket_directory(&global.run);
     control::call(&directory, cluster::daemon::SOCKET, request, timeout)
-        .map_err(|failure| own_words(failure, global))
+        .map_err(|failure| reword_for_daemon(failure, global))
 }
 
-/// What the socket says of itself is meant for engines.
-fn own_words(failure: Failure, global: &Global) -> Failure {
-    if failure.cause != Cause::NotReached {
+/// Rewords a connection error for the daemon, because the control socket's own messages refer to
+/// engines.
+fn reword_for_daemon(failure: Failure, global: &Global) -> Failure {
+    if failure.cause != Cause::Unreachable {
         return failure;
     }
-    let what = "cannot reach the daemon of this node";
+    let operation = "cannot reach the daemon of this node";
     match failure.kind {
         FailureKind::Unreachable => {
-            let cure = format!(
-                "start it with `systemctl start understudy` or `understudy daemon`, or name its --run (now {})",
+            let hint = format!(
+                "start it with `systemctl start understudy` or `understudy daemon`, or specify its --run (currently {})",
                 global.run.display()
             );
             Failure {
-                what: what.into(),
-                cure,
+                operation: operation.into(),
+                hint,
                 ..failure
             }
         }
         _ => Failure {
-            what: what.into(),
+            operation: operation.into(),
             ..failure
         },
     }
 }
 
-/// Nobody listens: what there is without a daemon may be used instead.
-pub fn is_away(failure: &Failure) -> bool {
-    failure.kind == FailureKind::Unreachable && failure.cause == Cause::NotReached
+/// Returns true if the failure means that no daemon is running, so the caller may fall back to
+/// working without one.
+pub fn is_daemon_down(failure: &Failure) -> bool {
+    failure.kind == FailureKind::Unreachable && failure.cause == Cause::Unreachable
 }
 
-/// The node's name, if its daemon runs.
-pub fn running(global: &Global) -> Result<Option<String>, Failure> {
-    match ask::<Pong>(global, &Request::Ping {}, ANSWER) {
-        Ok(answer) => Ok(Some(answer.node)),
-        Err(failure) if is_away(&failure) => Ok(None),
+/// Returns the node's name, or `None` if its daemon is not running.
+pub fn running_node_name(global: &Global) -> Result<Option<String>, Failure> {
+    match call::<Pong>(global, &Request::Ping {}, REQUEST_TIMEOUT) {
+        Ok(pong) => Ok(Some(pong.node)),
+        Err(failure) if is_daemon_down(&failure) => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
-/// How the daemon came to run with the configuration of now.
+/// The result of starting the daemon with the current configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Up {
-    /// It ran, and has begun anew where it had to; engines and applications were left alone.
-    Renewed,
-    /// By systemd, now and at each boot.
+pub enum DaemonStart {
+    /// The daemon was running, and was restarted if necessary. Engines and applications were not
+    /// affected.
+    Reloaded,
+    /// systemd has started the daemon and will start it at every boot.
     Started,
-    /// Not at all: that is for whoever looks after it here.
-    ByHand,
+    /// The daemon was not started, so the administrator must start it.
+    Manual,
 }
 
-/// Between two looks at a daemon that begins anew.
-const LOOK: Duration = Duration::from_millis(50);
+/// The polling interval while the daemon restarts.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Starts a unit of ours, now and at each boot. False: that is not systemd's business here.
+/// Enables and starts one of the product's units. Returns false if systemd does not manage it on
+/// this machine.
 pub fn start_unit(global: &Global, unit: &str) -> Result<bool, Failure> {
-    // Units know only the usual places.
-    let known = || systemctl(&["cat", unit]).is_ok_and(|told| told.status.success());
-    if !global.usual() || !Path::new("/run/systemd/system").is_dir() || !known() {
+    // The units use only the default directories.
+    let known = || systemctl(&["cat", unit]).is_ok_and(|output| output.status.success());
+    if !global.uses_default_dirs() || !Path::new("/run/systemd/system").is_dir() || !known() {
         return Ok(false);
     }
-    let told = systemctl(&["enable", "--now", unit]).map(|told| {
+    let output = systemctl(&["enable", "--now", unit]).map(|output| {
         (
-            told.status.success(),
-            String::from_utf8_lossy(&told.stderr).trim().to_owned(),
+            output.status.success(),
+            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         )
     });
-    match told {
+    match output {
         Ok((true, _)) => Ok(true),
-        Ok((false, why)) => Err(not_started(unit, why)),
-        Err(why) => Err(not_started(unit, why.to_string())),
+        Ok((false, cause)) => Err(not_started(unit, cause)),
+        Err(cause) => Err(not_started(unit, cause.to_string())),
     }
 }
 
-/// The same; where it is not systemd's business, as a child with these words, which is ready when this returns.
-pub fn start_anyhow(global: &Global, unit: &str, words: &[&str]) -> Result<Option<Child>, Failure> {
+/// Like [`start_unit`], but without systemd starts a child process with `args`. The child is ready
+/// when this returns.
+pub fn start_unit_or_child(
+    global: &Global,
+    unit: &str,
+    argv: &[&str],
+) -> Result<Option<Child>, Failure> {
     if start_unit(global, unit)? {
         return Ok(None);
     }
     let start = || {
         let mut command = Command::new(std::env::current_exe()?);
         command
-            .args(words)
+            .args(argv)
             .arg("--config")
             .arg(&global.config)
             .arg("--state")
@@ -119,100 +129,101 @@ pub fn start_anyhow(global: &Global, unit: &str, words: &[&str]) -> Result<Optio
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()?;
-        // Its first line says that it is ready.
+        // Its first line of output signals readiness.
         let ready = child
             .stdout
             .as_mut()
-            .and_then(|said| BufReader::new(said).lines().next());
+            .and_then(|stdout| BufReader::new(stdout).lines().next());
         ready
-            .ok_or_else(|| std::io::Error::other("it has ended"))?
+            .ok_or_else(|| std::io::Error::other("it exited"))?
             .map(|_| Some(child))
     };
-    start().map_err(|why| {
+    start().map_err(|cause| {
         Failure::new(
             FailureKind::Failed,
-            format!("cannot start the {}", words[0]),
-            why.to_string(),
-            "see what it has printed",
+            format!("cannot start the {}", argv[0]),
+            cause.to_string(),
+            "see its output",
         )
     })
 }
 
-fn not_started(unit: &str, why: String) -> Failure {
+fn not_started(unit: &str, cause: String) -> Failure {
     Failure::new(
         FailureKind::Failed,
-        format!("{unit} does not start"),
-        why,
-        format!("see `systemctl status {unit}`, correct it, and start it"),
+        format!("{unit} failed to start"),
+        cause,
+        format!("see `systemctl status {unit}`, fix the cause, and start it"),
     )
 }
 
-/// Sees to it that the daemon runs with the `cluster.toml` of now.
-pub fn up(global: &Global) -> Result<Up, Failure> {
-    if running(global)?.is_none() {
+/// Ensures that the daemon is running with the current `cluster.toml`.
+pub fn ensure_daemon_running(global: &Global) -> Result<DaemonStart, Failure> {
+    if running_node_name(global)?.is_none() {
         return Ok(if start_unit(global, "understudy.service")? {
-            Up::Started
+            DaemonStart::Started
         } else {
-            Up::ByHand
+            DaemonStart::Manual
         });
     }
-    let failed = |why: String| {
-        let cure = "see `systemctl status understudy`, and `understudy config check`";
+    let failed = |cause: String| {
+        let hint = "see `systemctl status understudy` and `understudy config check`";
         Failure::new(
             FailureKind::Failed,
-            "the daemon does not run with the new configuration",
-            why,
-            cure,
+            "the daemon is not running with the new configuration",
+            cause,
+            hint,
         )
     };
     let wanted = cluster::config::load_cluster(&global.config)
-        .map_err(|problems| failed(Problem::first(&problems)))?;
-    let until = Instant::now() + ANSWER;
-    let mut told = false;
+        .map_err(|problems| failed(Problem::summarize(&problems)))?;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let mut signalled = false;
     loop {
-        let daemon = ask::<Pong>(global, &Request::Ping {}, ANSWER);
+        let daemon = call::<Pong>(global, &Request::Ping {}, REQUEST_TIMEOUT);
         if daemon
             .as_ref()
             .is_ok_and(|daemon| daemon.config_digest == wanted.digest)
         {
-            return Ok(Up::Renewed);
+            return Ok(DaemonStart::Reloaded);
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Err(failed(daemon.err().map_or_else(
-                || "it still has the former one".to_owned(),
+                || "it still uses the previous one".to_owned(),
                 |failure| failure.to_string(),
             )));
         }
         let pid = daemon
             .ok()
             .and_then(|daemon| Pid::from_raw(i32::try_from(daemon.pid).ok()?));
-        if let (false, Some(pid)) = (told, pid) {
-            kill_process(pid, Signal::HUP).map_err(|why| failed(why.to_string()))?;
-            told = true;
+        if let (false, Some(pid)) = (signalled, pid) {
+            kill_process(pid, Signal::HUP).map_err(|cause| failed(cause.to_string()))?;
+            signalled = true;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn systemctl(words: &[&str]) -> std::io::Result<Output> {
+fn systemctl(argv: &[&str]) -> std::io::Result<Output> {
     Command::new("systemctl")
-        .args(words)
+        .args(argv)
         .stdin(Stdio::null())
         .output()
 }
 
-/// `status` of one module or of all.
+/// Returns the status of one module, or of all modules.
 pub fn status(global: &Global, module: Option<&str>) -> Result<ClusterStatus, Failure> {
-    ask(
+    call(
         global,
         &Request::Status {
             module: module.map(str::to_owned),
         },
-        ANSWER,
+        REQUEST_TIMEOUT,
     )
 }
 
-/// The module of that name; a failure that names those there are, if there is none.
+/// Returns the status of the module `name`. If there is none, the failure lists the existing
+/// modules.
 pub fn module(global: &Global, name: &str) -> Result<ModuleStatus, Failure> {
     let cluster = status(global, Some(name))?;
     if let Some(module) = cluster
@@ -224,16 +235,15 @@ pub fn module(global: &Global, name: &str) -> Result<ModuleStatus, Failure> {
     }
     let all = status(global, None)?;
     let known: Vec<String> = all.modules.into_iter().map(|module| module.name).collect();
-    let cure = match known.is_empty() {
-        true => {
-            "make one with `understudy module create`, then `understudy config push`".to_owned()
-        }
-        false => format!("name one of: {}", known.join(", ")),
+    let hint = match known.is_empty() {
+        true => "create one with `understudy module create`, then run `understudy config push`"
+            .to_owned(),
+        false => format!("specify one of: {}", known.join(", ")),
     };
     Err(Failure::new(
         FailureKind::Usage,
-        format!("cannot do that with {name}"),
-        format!("{} runs no module of that name", all.node),
-        cure,
+        format!("cannot use module {name}"),
+        format!("{} has no module of that name", all.node),
+        hint,
     ))
 }

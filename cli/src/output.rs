@@ -1,21 +1,22 @@
-//! What goes to stdout and stderr: state lines for scripts, one line for a failure.
+//! Output to stdout and stderr: state lines for scripts, and one line for each failure.
 
-use crate::stream::Stream;
+use crate::stream::LossyWriter;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
 pub use cli::one_line;
-use fsrepl::node::options::Outcome;
-use fsrepl::report::{Data, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
+use fsrepl::node::options::EngineResult;
+use fsrepl::report::{DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-/// Version of every JSON object; changes only add.
+/// The schema version of every JSON object. Later versions only add keys.
 pub const SCHEMA: u32 = 1;
 
-/// Writes text and flushes it. A reader that went away is no reason to stop a running engine.
+/// Writes and flushes text. Errors are ignored, because a reader that has exited must not stop a
+/// running engine.
 pub fn text(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes());
@@ -27,22 +28,23 @@ pub fn line(line: &str) {
     text(&format!("{line}\n"));
 }
 
-/// Writes one JSON object, with its version.
+/// Writes one JSON object, with its schema version.
 pub fn object(value: &impl Serialize) {
     let mut value = json!(value);
     value["schema"] = SCHEMA.into();
     line(&value.to_string());
 }
 
-/// What engines say of their states, to a reader that may be gone or stand still: numbers show him what he missed.
-static STATES: Stream = Stream::new(false);
+/// The stream of an engine's state lines. The reader may be gone or stalled; sequence numbers
+/// reveal any lines that it missed.
+static STATES: LossyWriter = LossyWriter::new(false);
 
-/// The one line of a command that did not succeed.
-pub fn complain(failure: &Failure) {
+/// Prints the one-line error of a failed command.
+pub fn print_failure(failure: &Failure) {
     crate::stream::line(&format!("understudy: {}", one_line(&failure.to_string())));
 }
 
-/// Prints what an engine reports, as text or as JSON.
+/// Returns a reporter that prints an engine's events as text or JSON.
 pub fn reporter(json: bool) -> Reporter {
     let printer = Mutex::new(Printer { json, seq: 0 });
     Arc::new(move |event| {
@@ -60,14 +62,14 @@ pub fn reporter(json: bool) -> Reporter {
     })
 }
 
-/// Renders events; numbers the state lines.
+/// Renders events and numbers the state lines.
 struct Printer {
     json: bool,
     seq: u64,
 }
 
 impl Printer {
-    /// `None`: the event belongs into the log, not on stdout.
+    /// Returns `None` for an event that belongs in the log instead of on stdout.
     fn render(&mut self, event: &EngineEvent, now: SystemTime) -> Option<String> {
         match event {
             EngineEvent::Notice(_) => None,
@@ -96,7 +98,7 @@ impl Printer {
 }
 
 fn state_text(change: &StateLine, now: SystemTime) -> String {
-    let (state, data) = (state_word(change.state), data_word(change.data));
+    let (state, data) = (state_name(change.state), data_state_name(change.data));
     format!(
         "{} {state} {data}  {} [{}]",
         time(now),
@@ -105,8 +107,8 @@ fn state_text(change: &StateLine, now: SystemTime) -> String {
     )
 }
 
-/// The contract's word.
-pub fn state_word(state: State) -> &'static str {
+/// Returns the documented name of a state.
+pub fn state_name(state: State) -> &'static str {
     match state {
         State::Prim => "PRIM",
         State::Second => "SECOND",
@@ -115,51 +117,51 @@ pub fn state_word(state: State) -> &'static str {
     }
 }
 
-/// The contract's word.
-pub fn data_word(data: Data) -> &'static str {
+/// Returns the documented name of a data state.
+pub fn data_state_name(data: DataState) -> &'static str {
     match data {
-        Data::Uptodate => "uptodate",
-        Data::Outdated => "outdated",
-        Data::Inconsistent => "inconsistent",
+        DataState::Uptodate => "uptodate",
+        DataState::Outdated => "outdated",
+        DataState::Inconsistent => "inconsistent",
     }
 }
 
-/// RFC 3339 in UTC with milliseconds.
+/// Formats a time as RFC 3339 in UTC, with milliseconds.
 pub fn time(at: SystemTime) -> String {
     humantime::format_rfc3339_millis(at).to_string()
 }
 
-// Turns what clap says about a command line into the one line that the contract promises.
+// Conversion of clap's errors to the one-line error format.
 
-/// Help and version are printed and are no failure; everything else is bad usage.
-pub fn explain(error: &clap::Error) -> Outcome {
+/// Prints help or version output and succeeds. Any other clap error is a usage error.
+pub fn handle_clap_error(error: &clap::Error) -> EngineResult {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             text(&error.render().to_string());
             Ok(())
         }
-        _ => Err(failure(error)),
+        _ => Err(usage_failure(error)),
     }
 }
 
-fn failure(error: &clap::Error) -> Failure {
+fn usage_failure(error: &clap::Error) -> Failure {
     let rendered = error.render().to_string();
-    let why = match error.kind() {
+    let cause = match error.kind() {
         ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             "no command given".into()
         }
-        _ => reason(&rendered),
+        _ => summarize_clap_error(&rendered),
     };
     Failure::new(
         FailureKind::Usage,
-        "bad usage",
-        why,
-        format!("see `{} --help`", command(std::env::args())),
+        "invalid usage",
+        cause,
+        format!("see `{} --help`", help_command(std::env::args())),
     )
 }
 
-/// Everything before the usage block, on one line.
-fn reason(rendered: &str) -> String {
+/// Returns the part of clap's message before the usage block, as one line.
+fn summarize_clap_error(rendered: &str) -> String {
     let mut line = String::new();
     for part in rendered
         .lines()
@@ -182,13 +184,14 @@ fn reason(rendered: &str) -> String {
     line
 }
 
-/// `understudy mount`, as far as a command can be recognised among what was typed.
-fn command(words: impl Iterator<Item = String>) -> String {
+/// Returns the command for the help hint, such as `understudy mount`, if `argv` contains a known
+/// subcommand.
+fn help_command(argv: impl Iterator<Item = String>) -> String {
     let known = crate::args::Cli::command();
-    let typed = words
+    let typed = argv
         .skip(1)
-        .find(|word| known.find_subcommand(word).is_some());
-    typed.map_or_else(|| "understudy".into(), |word| format!("understudy {word}"))
+        .find(|arg| known.find_subcommand(arg).is_some());
+    typed.map_or_else(|| "understudy".into(), |arg| format!("understudy {arg}"))
 }
 
 #[cfg(test)]
@@ -200,7 +203,7 @@ mod tests {
     fn change() -> EngineEvent {
         EngineEvent::State(StateLine {
             state: State::Alone,
-            data: Data::Uptodate,
+            data: DataState::Uptodate,
             reason: "no answer from 10.0.0.2:7400\nfor 1 s".into(),
             reason_code: "peer_lost".into(),
             cause: None,
@@ -212,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn text_lines() {
+    fn events_render_as_text_lines() {
         let mut printer = Printer {
             json: false,
             seq: 0,
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn json_lines_as_the_contract_has_them() {
+    fn json_lines_have_the_documented_keys() {
         let mut printer = Printer { json: true, seq: 0 };
         let ready: Value =
             serde_json::from_str(&printer.render(&EngineEvent::Ready, at()).expect("a line"))
@@ -257,25 +260,29 @@ mod tests {
     }
 
     #[test]
-    fn words_are_those_of_serde() {
+    fn state_names_match_their_serialization() {
         for state in [State::Prim, State::Second, State::Alone, State::Wait] {
-            assert_eq!(json!(state), json!(state_word(state)));
+            assert_eq!(json!(state), json!(state_name(state)));
         }
-        for data in [Data::Uptodate, Data::Outdated, Data::Inconsistent] {
-            assert_eq!(json!(data), json!(data_word(data)));
+        for data in [
+            DataState::Uptodate,
+            DataState::Outdated,
+            DataState::Inconsistent,
+        ] {
+            assert_eq!(json!(data), json!(data_state_name(data)));
         }
     }
 
-    fn line(words: &[&str]) -> String {
-        let error = crate::args::Cli::try_parse_from(words).expect_err("bad usage");
-        let failure = explain(&error).expect_err("not help");
+    fn line(argv: &[&str]) -> String {
+        let error = crate::args::Cli::try_parse_from(argv).expect_err("invalid usage");
+        let failure = handle_clap_error(&error).expect_err("not help");
         assert_eq!(failure.kind.exit_code(), 2);
         failure.to_string()
     }
 
     #[test]
-    fn every_mistake_is_one_line_with_a_cure() {
-        for words in [
+    fn usage_errors_are_one_line_with_a_hint() {
+        for argv in [
             &["understudy"][..],
             &["understudy", "mnt"],
             &["understudy", "mount"],
@@ -293,15 +300,15 @@ mod tests {
             ],
             &["understudy", "status", "--frobnicate"],
         ] {
-            let line = line(words);
+            let line = line(argv);
             assert!(!line.contains('\n'), "{line:?}");
             assert!(line.ends_with("--help`"), "{line:?}");
         }
     }
 
     #[test]
-    fn points_at_the_help_of_the_command() {
-        let typed = |words: &str| command(words.split(' ').map(str::to_owned));
+    fn hint_names_the_help_of_the_subcommand() {
+        let typed = |argv: &str| help_command(argv.split(' ').map(str::to_owned));
         assert_eq!(
             typed("/bin/understudy --json mount --peer-timeout 3"),
             "understudy mount"
@@ -310,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_missing() {
+    fn usage_error_lists_missing_arguments() {
         let line = line(&["understudy", "mount", "/d"]);
         assert!(
             line.contains("--to <IP:PORT>") && line.contains("--key <FILE>"),
@@ -319,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_an_address_looks_like() {
+    fn invalid_address_error_shows_an_example() {
         let line = line(&["understudy", "mount", "/d", "--to", "nowhere", "--insecure"]);
         assert!(
             line.contains("nowhere") && line.contains("10.0.0.2:7400"),

@@ -1,36 +1,37 @@
-//! The status of a replica as a block of text: the state and its reason first, numbers after.
+//! Renders the status of a replica as a block of text, with the state and its reason first and the
+//! metrics last.
 
 pub mod cluster;
 
 use crate::engine::api::{
-    DataAtRisk, KeptTree, PendingCopy, Resync, ResyncPhase, Status, VerifyStatus,
+    ConflictCopyInfo, DataAtRisk, PendingCopy, Resync, ResyncPhase, Status, VerifyStatus,
 };
-use crate::output::{data_word, one_line, state_word};
-pub use ::cluster::verdict::bytes;
-use ::cluster::verdict::snapshot::CRASH_CONSISTENT;
-use fsrepl::kept::consistent::Shown;
+use crate::output::{data_state_name, one_line, state_name};
+pub use ::cluster::health::format_bytes;
+use ::cluster::health::snapshot::CRASH_CONSISTENT;
+use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::node::estimate::Estimate;
-use fsrepl::verify::{Difference, How};
+use fsrepl::verify::{Difference, DifferenceKind};
 use std::time::{Duration, SystemTime};
 
-/// Of the labels.
-const WIDTH: usize = 11;
+/// The width of the label column.
+const LABEL_WIDTH: usize = 11;
 
-/// One block, without the blank line that separates blocks.
+/// Renders one replica, without the blank line that separates blocks.
 pub fn replica(status: &Status, now: SystemTime) -> String {
     let role = if status.role.is_empty() {
         String::new()
     } else {
         format!("  ({})", status.role)
     };
-    let mut lines = vec![format!("{}  {}{role}", status.name, standing(status))];
+    let mut lines = vec![format!("{}  {}{role}", status.name, state_and_data(status))];
     lines.push(row(
-        "why",
+        "reason",
         &format!(
             "{} [{}], {}",
             status.reason,
             status.reason_code,
-            since_words(&status.since, now)
+            format_since(&status.since, now)
         ),
     ));
     lines.push(row("directory", &status.directory.display().to_string()));
@@ -45,7 +46,7 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
         status
             .resync
             .as_ref()
-            .map(|resync| row("resync", &progress(resync))),
+            .map(|resync| row("resync", &resync_progress(resync))),
     );
     lines.extend(
         status
@@ -71,7 +72,7 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
         .as_ref()
         .map(|ack| match ack.as_str() {
             "fsync" => "acknowledged at fsync, ".to_owned(),
-            "async" => "acknowledged here, ahead of the other server (async), ".to_owned(),
+            "async" => "acknowledged locally, before the secondary has it (async), ".to_owned(),
             _ => format!("acknowledged in {ack}, "),
         })
         .unwrap_or_default();
@@ -85,23 +86,27 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
         .map(|(name, count)| format!("{} {count}", name.replace('_', " ")))
         .collect();
     lines.push(row("counters", &counters.join(", ")));
-    finish(&lines)
+    join_lines(&lines)
 }
 
-/// A replica that does not answer.
-pub fn silent(name: &str, error: &str) -> String {
-    finish(&[name.to_owned(), row("problem", error)])
+/// Renders a replica that does not respond.
+pub fn unreachable_replica(name: &str, error: &str) -> String {
+    join_lines(&[name.to_owned(), row("problem", error)])
 }
 
-/// Its state and its data, in the contract's words.
-pub fn standing(status: &Status) -> String {
-    format!("{}  {}", state_word(status.state), data_word(status.data))
+/// Returns the replica's state and data state.
+pub fn state_and_data(status: &Status) -> String {
+    format!(
+        "{}  {}",
+        state_name(status.state),
+        data_state_name(status.data)
+    )
 }
 
-/// What a resync would take, in a line.
+/// Describes the estimated work of a resync in one line.
 pub fn estimate(estimate: &Estimate) -> String {
     if estimate.everything {
-        return "everything: all names and all content are compared, and what differs is sent"
+        return "everything: all names and content are compared, and the differences are sent"
             .into();
     }
     let Estimate {
@@ -111,26 +116,33 @@ pub fn estimate(estimate: &Estimate) -> String {
         ..
     } = estimate;
     let more = if estimate.more { ", and more" } else { "" };
-    let most = bytes(estimate.bytes_at_most);
+    let max_bytes = format_bytes(estimate.bytes_at_most);
     format!(
-        "names in {directories} directories, content of {files} files (at most {most} compared, what differs is sent), attributes of {attributes} more{more}"
+        "names in {directories} directories, content of {files} files (at most {max_bytes} is compared, and the differences are sent), attributes of {attributes} other objects{more}"
     )
 }
 
-/// How far a verify is, beside its bar.
-pub fn verifying(look: &VerifyStatus) -> String {
-    let mut line = format!("{}, {} compared", phase(look), bytes(look.bytes_done));
-    if look.rate_bytes_per_second > 0 {
-        line += &format!(" at {}/s", bytes(look.rate_bytes_per_second));
+/// Describes the progress of a verify, for display next to its progress bar.
+pub fn verify_progress(verify_status: &VerifyStatus) -> String {
+    let mut line = format!(
+        "{}, {} compared",
+        verify_phase(verify_status),
+        format_bytes(verify_status.bytes_done)
+    );
+    if verify_status.rate_bytes_per_second > 0 {
+        line += &format!(
+            " at {}/s",
+            format_bytes(verify_status.rate_bytes_per_second)
+        );
     }
-    if let Some(eta) = look.eta_seconds {
-        line += &format!(", {} to go", age_words(eta.max(0.0).ceil() as u64));
+    if let Some(eta) = verify_status.eta_seconds {
+        line += &format!(", {} remaining", format_age(eta.max(0.0).ceil() as u64));
     }
-    line + &format!(", {} differences", look.difference_count)
+    line + &format!(", {} differences", verify_status.difference_count)
 }
 
-fn phase(look: &VerifyStatus) -> String {
-    format!("{:?}", look.phase).to_lowercase()
+fn verify_phase(verify_status: &VerifyStatus) -> String {
+    format!("{:?}", verify_status.phase).to_lowercase()
 }
 
 fn verify_line(verify: &VerifyStatus) -> String {
@@ -139,41 +151,45 @@ fn verify_line(verify: &VerifyStatus) -> String {
         true => format!(
             "{done} of {} objects, {}",
             verify.objects_total,
-            verifying(verify)
+            verify_progress(verify)
         ),
         false => format!(
             "{}: {done} objects, {} differences",
-            phase(verify),
+            verify_phase(verify),
             verify.difference_count
         ),
     }
 }
 
-/// What a verify found, a line each, and what it looked at.
-pub fn verified(ended: &VerifyStatus) -> String {
-    let mut lines: Vec<String> = ended
+/// Lists the differences that a verify found, one per line, followed by a summary.
+pub fn verify_report(result: &VerifyStatus) -> String {
+    let mut lines: Vec<String> = result
         .differences
         .iter()
-        .map(|found| difference(&found.difference))
+        .map(|found| describe_difference(&found.difference))
         .collect();
-    let (count, listed) = (ended.difference_count, ended.differences.len() as u64);
+    let (count, listed) = (result.difference_count, result.differences.len() as u64);
     if count > listed {
         lines.push(format!("and {} more", count - listed));
     }
-    let (objects, read, seconds) = (ended.objects_done, bytes(ended.bytes_done), ended.seconds);
+    let (objects, read, seconds) = (
+        result.objects_done,
+        format_bytes(result.bytes_done),
+        result.seconds,
+    );
     lines.push(format!(
         "{objects} objects and {read} compared in {seconds:.1} s: {count} differences"
     ));
-    finish(&lines)
+    join_lines(&lines)
 }
 
-fn difference(found: &Difference) -> String {
-    let what = match found.kind {
-        How::Missing => "is missing on the secondary".into(),
-        How::Extra => "exists only on the secondary".into(),
-        How::Replaced => "is a different object on each node".into(),
-        How::Attributes => format!("differs in {}", found.what.join(", ")),
-        How::Content => {
+fn describe_difference(found: &Difference) -> String {
+    let description = match found.kind {
+        DifferenceKind::Missing => "is missing on the secondary".into(),
+        DifferenceKind::Extra => "exists only on the secondary".into(),
+        DifferenceKind::Replaced => "is a different object on each node".into(),
+        DifferenceKind::Attributes => format!("differs in {}", found.attributes.join(", ")),
+        DifferenceKind::Content => {
             let ranges: Vec<String> = found
                 .ranges
                 .iter()
@@ -182,38 +198,43 @@ fn difference(found: &Difference) -> String {
             format!("differs in content at {}", ranges.join(", "))
         }
     };
-    format!("{}: {what}", found.path)
+    format!("{}: {description}", found.path)
 }
 
-/// A row for each.
-pub fn newest_files(files: &[fsrepl::kept::NewestFile]) -> impl Iterator<Item = String> {
-    files.iter().enumerate().map(|(at, file)| {
+/// Returns one row for each file.
+pub fn newest_files(files: &[fsrepl::conflict_copy::NewestFile]) -> impl Iterator<Item = String> {
+    files.iter().enumerate().map(|(index, file)| {
         row(
-            if at == 0 { "newest" } else { "" },
-            &format!("{} {:>10}  {}", file.time, bytes(file.bytes), file.name),
+            if index == 0 { "newest" } else { "" },
+            &format!(
+                "{} {:>10}  {}",
+                file.time,
+                format_bytes(file.bytes),
+                file.name
+            ),
         )
     })
 }
 
-pub fn kept(tree: &KeptTree) -> String {
+pub fn conflict_copy(tree: &ConflictCopyInfo) -> String {
     let name = tree.module.as_deref().unwrap_or("?");
     let (id, files) = (&tree.id, tree.files);
-    let (what, folders) = match (tree.moving, tree.whole) {
-        (None, true) => ("everything that was there", "directories"),
-        (None, false) => ("only what had changed", "new directories"),
-        _ => ("everything that was there, being counted", "directories"),
+    let (description, dirs_label) = match (tree.moving, tree.whole) {
+        (None, true) => ("the entire directory", "directories"),
+        (None, false) => ("only the changed files", "new directories"),
+        _ => ("the entire directory, still being counted", "directories"),
     };
     let mut lines = vec![
         format!("{name}  {id}"),
-        row("kept", &tree.time),
-        row("why", &tree.reason),
+        row("created", &tree.time),
+        row("reason", &tree.reason),
     ];
     lines.push(row(
-        "holds",
+        "contents",
         &format!(
-            "{what}: {files} files, {} {folders}, {}",
+            "{description}: {files} files, {} {dirs_label}, {}",
             tree.directories,
-            bytes(tree.bytes)
+            format_bytes(tree.bytes)
         ),
     ));
     lines.extend(newest_files(&tree.newest_files));
@@ -237,16 +258,16 @@ pub fn kept(tree: &KeptTree) -> String {
         .as_ref()
         .map(|node| format!(" on {node}"))
         .unwrap_or_default();
-    lines.push(row("where", &format!("{}{node}", tree.path.display())));
+    lines.push(row("location", &format!("{}{node}", tree.path.display())));
     lines.push(row(
-        "use it",
+        "export",
         &format!("`understudy kept {name} export {id} DIR` copies it to DIR{node}"),
     ));
     lines.push(row(
         "remove",
-        &format!("`understudy kept {name} remove {id}` frees its room, for good"),
+        &format!("`understudy kept {name} remove {id}` deletes it permanently"),
     ));
-    finish(&lines)
+    join_lines(&lines)
 }
 
 /// Describes a conflict copy that the replica `name` has yet to make.
@@ -257,7 +278,7 @@ pub fn pending_copy(name: &str, node: Option<&str>, copy: &PendingCopy) -> Strin
         .as_deref()
         .unwrap_or("it is made before the next resync begins");
     let command = format!("`understudy kept {name} waive --dry-run` shows the affected data");
-    finish(&[
+    join_lines(&[
         format!("{name}  outstanding conflict copy"),
         row("of", &format!("{}{node}", copy.path.display())),
         row("state", state),
@@ -270,8 +291,8 @@ pub fn data_at_risk(node: &str, data: &DataAtRisk) -> String {
     let mut lines = vec![
         format!("{} on {node}", data.path.display()),
         row(
-            "holds",
-            &format!("{} files, {}", data.files, bytes(data.bytes)),
+            "contents",
+            &format!("{} files, {}", data.files, format_bytes(data.bytes)),
         ),
         row(
             "discarded",
@@ -279,22 +300,22 @@ pub fn data_at_risk(node: &str, data: &DataAtRisk) -> String {
         ),
     ];
     lines.extend(newest_files(&data.newest_files));
-    finish(&lines)
+    join_lines(&lines)
 }
 
 /// Describes a pre-resync snapshot in one line.
-fn snapshot_summary(snapshot: &Shown) -> String {
+fn snapshot_summary(snapshot: &SnapshotStatus) -> String {
     match &snapshot.reason {
         Some(reason) => format!("the secondary has no pre-resync snapshot: {reason}"),
         None => format!(
-            "the secondary's state before the resync of {} is kept; it is {}",
+            "the secondary's state before the resync of {} is preserved; it is {}",
             snapshot.since,
             consistency(snapshot)
         ),
     }
 }
 
-fn consistency(snapshot: &Shown) -> &'static str {
+fn consistency(snapshot: &SnapshotStatus) -> &'static str {
     if snapshot.crash_consistent {
         CRASH_CONSISTENT
     } else {
@@ -302,58 +323,58 @@ fn consistency(snapshot: &Shown) -> &'static str {
     }
 }
 
-/// The state from before a resync, of the replica `name`.
-pub fn consistent(name: &str, state: &Shown) -> String {
+/// Renders the pre-resync snapshot of replica `name`.
+pub fn pre_resync_snapshot(name: &str, state: &SnapshotStatus) -> String {
     let mut lines = vec![
-        format!("{name}  state of before the resync"),
-        row("kept", &state.since),
+        format!("{name}  pre-resync snapshot"),
+        row("created", &state.since),
     ];
-    if let Some(why) = &state.reason {
-        lines.push(row("given up", why));
+    if let Some(reason) = &state.reason {
+        lines.push(row("discarded", reason));
     } else {
         lines.push(row("data", consistency(state)));
         let used = state
             .bytes
-            .map(|used| format!("{} of ", bytes(used)))
+            .map(|used| format!("{} of ", format_bytes(used)))
             .unwrap_or_default();
         lines.push(row(
-            "may take",
-            &format!("{used}{}", bytes(state.budget_bytes)),
+            "budget",
+            &format!("{used}{}", format_bytes(state.budget_bytes)),
         ));
         lines.push(row(
-            "back",
-            &format!("`understudy kept {name} restore`, when the resync is cut off for good"),
+            "restore",
+            &format!("run `understudy kept {name} restore` if the resync can never be completed"),
         ));
     }
-    finish(&lines)
+    join_lines(&lines)
 }
 
-fn finish(lines: &[String]) -> String {
+fn join_lines(lines: &[String]) -> String {
     lines.iter().map(|line| one_line(line) + "\n").collect()
 }
 
 fn row(label: &str, value: &str) -> String {
-    format!("  {label:<WIDTH$}{value}")
+    format!("  {label:<LABEL_WIDTH$}{value}")
 }
 
-fn since_words(since: &str, now: SystemTime) -> String {
+fn format_since(since: &str, now: SystemTime) -> String {
     let age = humantime::parse_rfc3339(since)
         .ok()
         .and_then(|since| now.duration_since(since).ok());
     match age {
-        Some(age) => format!("for {}", age_words(age.as_secs())),
+        Some(age) => format!("for {}", format_age(age.as_secs())),
         None => format!("since {since}"),
     }
 }
 
-/// The two largest units: nobody plans by the seconds of a day.
-pub fn age_words(seconds: u64) -> String {
-    let words = humantime::format_duration(Duration::from_secs(seconds)).to_string();
-    words.split(' ').take(2).collect::<Vec<_>>().join(" ")
+/// Formats a duration with its two largest units.
+pub fn format_age(seconds: u64) -> String {
+    let formatted = humantime::format_duration(Duration::from_secs(seconds)).to_string();
+    formatted.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
-/// How far a resync is, in a line.
-pub fn progress(resync: &Resync) -> String {
+/// Describes the progress of a resync in one line.
+pub fn resync_progress(resync: &Resync) -> String {
     let phase = if resync.phase == ResyncPhase::Names {
         "names"
     } else {
@@ -363,8 +384,8 @@ pub fn progress(resync: &Resync) -> String {
     let (files, all) = (resync.files_done, resync.files_total);
     let mut line = format!(
         "{phase}: {files} of {all} files, {} of {}",
-        bytes(done),
-        bytes(total)
+        format_bytes(done),
+        format_bytes(total)
     );
     let (part, whole) = if total > 0 {
         (done, total)
@@ -375,10 +396,10 @@ pub fn progress(resync: &Resync) -> String {
         line += &format!(" ({percent} %)");
     }
     if resync.rate_bytes_per_second > 0 {
-        line += &format!(", {}/s", bytes(resync.rate_bytes_per_second));
+        line += &format!(", {}/s", format_bytes(resync.rate_bytes_per_second));
     }
     if let Some(eta) = resync.eta_seconds {
-        line += &format!(", {} to go", age_words(eta.max(0.0).ceil() as u64));
+        line += &format!(", {} remaining", format_age(eta.max(0.0).ceil() as u64));
     }
     line
 }
@@ -389,7 +410,7 @@ mod tests {
     use serde_json::json;
 
     fn from<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> T {
-        serde_json::from_value(value.clone()).expect("an answer")
+        serde_json::from_value(value.clone()).expect("a valid response")
     }
 
     fn now() -> SystemTime {
@@ -408,18 +429,12 @@ mod tests {
         });
         assert_eq!(
             replica(&from(&status), now()),
-            "data  ALONE  uptodate  (primary)\n  \
-             why        the secondary is being brought up to date [resync], for 3m 19s\n  \
-             directory  /srv/data\n  \
-             peer       10.0.0.2:7400\n  \
-             resync     content: 3 of 10 files, 1.0 GiB of 4.0 GiB (25 %), 50.0 MiB/s, 1m 2s to go\n  \
-             details    acknowledged in memory, generation 01234567-89ab-cdef-0123-456789abcdef\n  \
-             counters   operations sent 12\n"
+            "data  ALONE  uptodate  (primary)\n  reason     the secondary is being brought up to date [resync], for 3m 19s\n  directory  /srv/data\n  peer       10.0.0.2:7400\n  resync     content: 3 of 10 files, 1.0 GiB of 4.0 GiB (25 %), 50.0 MiB/s, 1m 2s remaining\n  details    acknowledged in memory, generation 01234567-89ab-cdef-0123-456789abcdef\n  counters   operations sent 12\n"
         );
     }
 
     #[test]
-    fn what_is_missing_or_hostile_does_not_hurt() {
+    fn missing_fields_and_control_characters_are_handled() {
         let block = replica(
             &from(&json!({"name": "a\nb", "state": "WAIT", "peer": null, "resync": null})),
             now(),
@@ -428,14 +443,14 @@ mod tests {
         assert!(block.contains("peer       none"));
         assert!(!block.contains("resync"));
         assert_eq!(
-            silent("a", "it did not answer"),
+            unreachable_replica("a", "it did not answer"),
             "a\n  problem    it did not answer\n"
         );
     }
 
     #[test]
     fn a_verify_lists_paths_and_ranges() {
-        let ended = json!({
+        let result = json!({
             "phase": "done", "running": false, "objects_done": 12, "bytes_done": 2048, "seconds": 1.25, "difference_count": 3,
             "differences": [
                 {"path": "/a\nb", "kind": "content", "ranges": [[4096, 8192], [1_048_576, 100]]},
@@ -443,20 +458,20 @@ mod tests {
             ],
         });
         assert_eq!(
-            verified(&from(&ended)),
+            verify_report(&from(&result)),
             "/a b: differs in content at 4096+8192, 1048576+100\n/c: differs in mode, xattr user.x\nand 1 more\n\
              12 objects and 2.0 KiB compared in 1.2 s: 3 differences\n"
         );
-        let status = json!({"name": "a", "state": "PRIM", "verify": ended});
+        let status = json!({"name": "a", "state": "PRIM", "verify": result});
         assert!(
             replica(&from(&status), now()).contains("verify     done: 12 objects, 3 differences\n")
         );
     }
 
     #[test]
-    fn sizes() {
-        assert_eq!(bytes(0), "0 B");
-        assert_eq!(bytes(1536), "1.5 KiB");
-        assert_eq!(bytes(u64::MAX), "16384.0 PiB");
+    fn sizes_use_binary_units() {
+        assert_eq!(format_bytes(0), "0 B");
+        assert_eq!(format_bytes(1536), "1.5 KiB");
+        assert_eq!(format_bytes(u64::MAX), "16384.0 PiB");
     }
 }

@@ -1,125 +1,136 @@
-//! A replica on this node, from what an operator types: its name, its directory in whatever way it is written, or a module's.
+//! Resolves a command-line argument to a replica. The argument can be a replica name, any spelling
+//! of its directory, or a module name.
 
 use crate::args::Global;
 use crate::engine::{self, Request};
 use crate::node;
-use cluster::api::{Forwarded, ToEngine};
+use cluster::api::{EngineRequest, EngineResponse};
 use fsrepl::report::{Failure, FailureKind};
 use serde::de::DeserializeOwned;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Where its engine is asked.
+/// The route to a replica's engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Replica {
-    /// Straight through its socket on this node.
-    Here(String),
-    /// Through the daemon, on the node where the module leads; of several directories only that one, if one is named.
+    /// Directly through the engine's control socket on this node.
+    Local(String),
+    /// Through the daemon, to the module's primary. The second field optionally selects one of
+    /// several directories.
     Module(String, Option<String>),
 }
 
 impl Replica {
-    /// The one that is meant.
-    pub fn find(word: &str, directory: Option<&str>, global: &Global) -> Result<Replica, Failure> {
+    /// Resolves `target` and an optional `--directory` to a replica.
+    pub fn find(
+        target: &str,
+        directory: Option<&str>,
+        global: &Global,
+    ) -> Result<Replica, Failure> {
         let running = engine::list(&global.run)?;
-        let status = match node::status(global, Some(word)) {
+        let status = match node::status(global, Some(target)) {
             Ok(status) => Some(status),
-            Err(failure) if node::is_away(&failure) => None,
+            Err(failure) if node::is_daemon_down(&failure) => None,
             Err(failure) => return Err(failure),
         };
-        let Some(module) = status.as_ref().and_then(|status| status.module(word)) else {
-            let name = self::running(word, &running);
+        let Some(module) = status.as_ref().and_then(|status| status.module(target)) else {
+            let name = self::resolve_running(target, &running);
             if status.is_some() && !running.contains(&name) {
-                // Neither a module nor an engine: the daemon's words name those there are.
-                node::module(global, word)?;
+                // It is neither a module nor an engine. This call fails with an error that lists
+                // the existing modules.
+                node::module(global, target)?;
             }
             if let Some(directory) = directory {
-                let why = format!(
-                    "{name} is no module of a daemon that answers here, and replicates one directory"
+                let reason = format!(
+                    "{name} is not a module of a running daemon on this node, and replicates only one directory"
                 );
                 return Err(Failure::new(
                     FailureKind::Usage,
-                    format!("cannot choose {directory}"),
-                    why,
-                    "leave out --directory",
+                    format!("cannot select {directory}"),
+                    reason,
+                    "omit --directory",
                 ));
             }
-            return Ok(Replica::Here(name));
+            return Ok(Replica::Local(name));
         };
         if directory.is_some() || module.directories.len() > 1 {
-            return Ok(Replica::Module(word.into(), directory.map(str::to_owned)));
+            return Ok(Replica::Module(target.into(), directory.map(str::to_owned)));
         }
-        // Whoever leads here is asked straight: with no limit of time but the caller's.
-        let leads_here = module
-            .leader()
-            .is_some_and(|leader| leader.node == module.node);
-        Ok(if leads_here && running.contains(&module.name) {
-            Replica::Here(word.into())
+        // Contact a local primary directly, so that only the caller's timeout applies.
+        let is_primary_here = module
+            .primary()
+            .is_some_and(|primary| primary.node == module.node);
+        Ok(if is_primary_here && running.contains(&module.name) {
+            Replica::Local(target.into())
         } else {
-            Replica::Module(word.into(), None)
+            Replica::Module(target.into(), None)
         })
     }
 
     pub fn name(&self) -> &str {
         match self {
-            Replica::Here(name) | Replica::Module(name, _) => name,
+            Replica::Local(name) | Replica::Module(name, _) => name,
         }
     }
 
     /// Returns the engines of a module's other directories that a request to `self` does not reach.
     /// Without a daemon, the module's name addresses only the engine of its first directory.
     pub fn siblings(&self, global: &Global) -> Result<Vec<Replica>, Failure> {
-        let Replica::Here(name) = self else {
+        let Replica::Local(name) = self else {
             return Ok(Vec::new());
         };
         let prefix = format!("{name}:");
         let engines = engine::list(&global.run)?.into_iter().filter(|engine| {
-            engine.starts_with(&prefix) && cluster::engine::is_of_a_module(&global.run, engine)
+            engine.starts_with(&prefix) && cluster::engine::is_daemon_managed(&global.run, engine)
         });
-        Ok(engines.map(Replica::Here).collect())
+        Ok(engines.map(Replica::Local).collect())
     }
 
-    /// Asks its engine.
-    pub fn ask<A: DeserializeOwned>(
+    /// Sends a request to the replica's engine.
+    pub fn send_request<A: DeserializeOwned>(
         &self,
         request: Request,
         timeout: Duration,
         global: &Global,
     ) -> Result<A, Failure> {
         match self {
-            Replica::Here(name) => engine::ask(&global.run, name, &request, timeout),
+            Replica::Local(name) => engine::call(&global.run, name, &request, timeout),
             Replica::Module(name, directory) => {
-                let to = ToEngine {
+                let engine_request = EngineRequest {
                     module: name.clone(),
                     node: None,
                     directory: directory.clone(),
                     request,
                 };
-                node::ask(global, &cluster::api::Request::Engine(to), timeout)
-                    .map(|answer: Forwarded<A>| answer.answer)
+                node::call(
+                    global,
+                    &cluster::api::Request::Engine(engine_request),
+                    timeout,
+                )
+                .map(|response: EngineResponse<A>| response.answer)
             }
         }
     }
 }
 
-/// The directory without symbolic links and dots.
-pub fn directory(dir: &Path) -> Result<PathBuf, Failure> {
+/// Returns the canonical path of `dir`, without symlinks or dot components.
+pub fn canonical_directory(dir: &Path) -> Result<PathBuf, Failure> {
     canonical(dir).map_err(|error| {
-        let cure = match error.kind() {
-            io::ErrorKind::NotFound => "create the directory, or name the right one",
-            _ => "name a directory that this user can reach",
+        let hint = match error.kind() {
+            io::ErrorKind::NotFound => "create the directory, or correct the path",
+            _ => "specify a directory that this user can access",
         };
         Failure::new(
             FailureKind::Failed,
             format!("cannot use {}", dir.display()),
             error.to_string(),
-            cure,
+            hint,
         )
     })
 }
 
-/// Also for a directory below a mount whose process was killed: its parent is still there.
+/// Canonicalises `dir`. If it is the dead mount of a killed engine, only its parent is resolved.
 fn canonical(dir: &Path) -> io::Result<PathBuf> {
     match dir.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotConnected => {
@@ -133,21 +144,22 @@ fn canonical(dir: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// The name of a replica: the given one, else its directory.
-pub fn replica(given: Option<&str>, dir: &Path) -> String {
+/// Returns the name of a replica: `given`, or else its directory.
+pub fn replica_name(given: Option<&str>, dir: &Path) -> String {
     given.map_or_else(|| dir.to_string_lossy().into_owned(), str::to_owned)
 }
 
-/// A running replica by its name, or by its directory in whatever way it is written.
-pub fn running(word: &str, running: &[String]) -> String {
-    if running.iter().any(|name| name == word) {
-        return word.into();
+/// Returns the name of the running replica that `target` refers to by name or directory, or
+/// `target` itself if there is none.
+pub fn resolve_running(target: &str, running: &[String]) -> String {
+    if running.iter().any(|name| name == target) {
+        return target.into();
     }
-    match canonical(Path::new(word)) {
+    match canonical(Path::new(target)) {
         Ok(dir) if running.iter().any(|name| Path::new(name) == dir) => {
             dir.to_string_lossy().into_owned()
         }
-        _ => word.into(),
+        _ => target.into(),
     }
 }
 
@@ -161,22 +173,23 @@ mod tests {
         let real = tmp.path().canonicalize().expect("it exists");
         std::fs::create_dir(real.join("data")).expect("made");
         std::os::unix::fs::symlink("data", real.join("link")).expect("made");
-        let dir = directory(&real.join("./link/../link")).expect("it exists");
+        let dir = canonical_directory(&real.join("./link/../link")).expect("it exists");
         assert_eq!(dir, real.join("data"));
-        assert_eq!(replica(None, &dir), dir.to_string_lossy());
-        assert_eq!(replica(Some("db"), &dir), "db");
+        assert_eq!(replica_name(None, &dir), dir.to_string_lossy());
+        assert_eq!(replica_name(Some("db"), &dir), "db");
         let names = vec![dir.to_string_lossy().into_owned(), "db".to_owned()];
         assert_eq!(
-            running(&real.join("link").to_string_lossy(), &names),
+            resolve_running(&real.join("link").to_string_lossy(), &names),
             names[0]
         );
-        assert_eq!(running("db", &names), "db");
-        assert_eq!(running("unknown", &names), "unknown");
+        assert_eq!(resolve_running("db", &names), "db");
+        assert_eq!(resolve_running("unknown", &names), "unknown");
     }
 
     #[test]
     fn a_missing_directory_is_named() {
-        let failure = directory(Path::new("/nowhere/at/all")).expect_err("it is missing");
+        let failure = canonical_directory(Path::new("/nowhere/at/all"))
+            .expect_err("the directory is missing");
         assert_eq!(failure.kind.exit_code(), 1);
         assert!(failure.to_string().contains("/nowhere/at/all"));
     }

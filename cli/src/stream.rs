@@ -1,5 +1,7 @@
-//! Lines for whoever may not listen: a disk that is full, a pipe whose reader is gone, or one that stands still cost lines and
-//! nothing else. An engine that waited for the reader of its log would hold up the application.
+//! Lossy line output that never stalls the caller.
+//!
+//! A full disk, a closed pipe or a stalled reader only causes lines to be dropped. An engine that
+//! waited for the reader of its log would block the application.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd};
@@ -11,57 +13,60 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 
-/// What a pipe takes in one piece, and what fits for sure when the kernel says that there is room.
-const PIECE: usize = 4096;
-/// So long one line waits for a reader that lags behind. The next ones do not wait until he reads again.
-const PATIENCE: Duration = Duration::from_millis(50);
+/// The size that a pipe accepts atomically (`PIPE_BUF`). It is certain to fit when `poll` reports
+/// the descriptor as writable.
+const CHUNK_LEN: usize = 4096;
+/// How long one line waits for a slow reader. Later lines do not wait until the reader resumes.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The way to one of them.
-pub struct Stream {
+/// A lossy writer for one output stream.
+pub struct LossyWriter {
     state: Mutex<State>,
-    /// Lost lines are told when there is room again. Not where programs read.
-    tells: bool,
+    /// Whether to insert a note about dropped lines when writing resumes. It is off for
+    /// machine-readable output.
+    reports_drops: bool,
 }
 
 struct State {
-    /// Lines lost since the last that came through.
+    /// The number of lines dropped since the last successful write.
     lost: u64,
-    /// Nobody reads.
-    stuck: bool,
-    /// The last line has no end.
+    /// Whether the reader has stalled.
+    is_stalled: bool,
+    /// Whether the last line was cut off before its newline.
     torn: bool,
 }
 
-impl Stream {
-    pub const fn new(tells: bool) -> Stream {
-        Stream {
+impl LossyWriter {
+    pub const fn new(reports_drops: bool) -> LossyWriter {
+        LossyWriter {
             state: Mutex::new(State {
                 lost: 0,
-                stuck: false,
+                is_stalled: false,
                 torn: false,
             }),
-            tells,
+            reports_drops,
         }
     }
 
-    /// Writes whole lines to `out`, if there is room. `before` is called first, one caller at a time.
+    /// Writes whole lines to `out`, or drops them if it is not writable. `before` is called first,
+    /// under the stream's lock.
     pub fn write(&self, out: impl AsFd, lines: &[u8], before: impl FnOnce()) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         before();
-        state.say(out.as_fd(), lines, self.tells);
+        state.write_lines(out.as_fd(), lines, self.reports_drops);
     }
 }
 
 impl State {
-    fn say(&mut self, out: BorrowedFd, lines: &[u8], tells: bool) {
+    fn write_lines(&mut self, out: BorrowedFd, lines: &[u8], reports_drops: bool) {
         let mut text = Vec::new();
         if self.torn {
             text.push(b'\n');
         }
-        if self.lost > 0 && tells {
+        if self.lost > 0 && reports_drops {
             text.extend_from_slice(
                 format!(
-                    "({} lines are missing here: nobody read them, or there was no room)\n",
+                    "({} lines were dropped here: the reader stalled or the disk was full)\n",
                     self.lost
                 )
                 .as_bytes(),
@@ -70,7 +75,7 @@ impl State {
         text.extend_from_slice(lines);
         let mut rest = &text[..];
         while !rest.is_empty() {
-            match self.piece(out, &rest[..rest.len().min(PIECE)]) {
+            match self.write_chunk(out, &rest[..rest.len().min(CHUNK_LEN)]) {
                 Some(written) => rest = &rest[written..],
                 None => {
                     self.torn |= rest.len() < text.len();
@@ -82,15 +87,20 @@ impl State {
         (self.lost, self.torn) = (0, false);
     }
 
-    /// So many bytes were taken; none: there is no room.
-    fn piece(&mut self, out: BorrowedFd, piece: &[u8]) -> Option<usize> {
-        let patience = if self.stuck { Duration::ZERO } else { PATIENCE };
-        self.stuck = !has_room(out, patience);
-        if self.stuck {
+    /// Writes one chunk. Returns the number of bytes written, or `None` if the output is not
+    /// writable.
+    fn write_chunk(&mut self, out: BorrowedFd, chunk: &[u8]) -> Option<usize> {
+        let timeout = if self.is_stalled {
+            Duration::ZERO
+        } else {
+            WRITE_TIMEOUT
+        };
+        self.is_stalled = !is_writable(out, timeout);
+        if self.is_stalled {
             return None;
         }
         loop {
-            match rustix::io::write(out, piece) {
+            match rustix::io::write(out, chunk) {
                 Ok(0) => return None,
                 Ok(written) => return Some(written),
                 Err(Errno::INTR) => {}
@@ -100,67 +110,73 @@ impl State {
     }
 }
 
-/// Also true of what ends in an error at once.
-fn has_room(out: BorrowedFd, patience: Duration) -> bool {
+/// Returns true if a write would not block, which includes one that fails immediately.
+fn is_writable(out: BorrowedFd, timeout: Duration) -> bool {
     let limit = Timespec {
         tv_sec: 0,
-        tv_nsec: patience.subsec_nanos().into(),
+        tv_nsec: timeout.subsec_nanos().into(),
     };
-    let mut asked = [PollFd::from_borrowed_fd(out, PollFlags::OUT)];
-    // A signal cuts the wait short: then there is one line less.
-    poll(&mut asked, Some(&limit)).is_ok_and(|ready| ready > 0)
+    let mut fds = [PollFd::from_borrowed_fd(out, PollFlags::OUT)];
+    // If a signal interrupts the wait, one line is dropped.
+    poll(&mut fds, Some(&limit)).is_ok_and(|ready| ready > 0)
 }
 
-// The log on stderr; stdout belongs to what scripts read. A log that cannot be written fails nobody.
+// The log goes to stderr, because stdout is for scripts. A failure to write the log is never an
+// error.
 
-static LOG: Stream = Stream::new(true);
-/// The log is a file of ours, which must not grow for good.
-static TURNS: AtomicBool = AtomicBool::new(false);
+static LOG: LossyWriter = LossyWriter::new(true);
+/// Whether the log is a file that this process must rotate.
+static ROTATES: AtomicBool = AtomicBool::new(false);
 
-/// What is told without being asked. The kernel asks for `poll` once and does without it, and a caller that was interrupted
-/// wants no reply any more: the transport library calls both a fault, and whoever reads the log takes them for one.
-const USUAL: &str = "info,fuser=error,fuser::reply=off";
+/// The default log filter.
+///
+/// The FUSE library logs two harmless cases as faults: the kernel's single probe for `poll`
+/// support, and a reply to an interrupted request. They are filtered out because they would mislead
+/// operators.
+const DEFAULT_FILTER: &str = "info,fuser=error,fuser::reply=off";
 
-/// `UNDERSTUDY_LOG` wins over `RUST_LOG`; without either, what is [`USUAL`].
-pub fn start() {
-    let wanted = std::env::var("UNDERSTUDY_LOG").or_else(|_| std::env::var("RUST_LOG"));
-    let filter = EnvFilter::try_new(wanted.as_deref().unwrap_or(USUAL))
-        .unwrap_or_else(|_| EnvFilter::new(USUAL));
+/// Initialises logging. The filter is `UNDERSTUDY_LOG`, else `RUST_LOG`, else [`DEFAULT_FILTER`].
+pub fn init_logging() {
+    let configured = std::env::var("UNDERSTUDY_LOG").or_else(|_| std::env::var("RUST_LOG"));
+    let filter = EnvFilter::try_new(configured.as_deref().unwrap_or(DEFAULT_FILTER))
+        .unwrap_or_else(|_| EnvFilter::new(DEFAULT_FILTER));
     let log = tracing_subscriber::fmt()
         .compact()
         .with_env_filter(filter)
         .with_ansi(colours(&io::stderr()));
-    // What the library says of its own errors goes to stderr by a way that panics.
-    log.log_internal_errors(false).with_writer(|| Log).init();
+    // The subscriber would report its own errors with `eprintln!`, which can panic.
+    log.log_internal_errors(false)
+        .with_writer(|| LogWriter)
+        .init();
 }
 
-/// Whether colours are welcome on `stream`.
+/// Returns true if colours should be used on `stream`.
 pub fn colours(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// From now on the file behind stderr is put aside when it has grown, and begun anew.
-pub fn turn_over() {
-    TURNS.store(true, Relaxed);
+/// Enables size-based rotation of the file behind stderr.
+pub fn enable_rotation() {
+    ROTATES.store(true, Relaxed);
 }
 
-/// A line beside the events.
+/// Writes a plain line to the log.
 pub fn line(text: &str) {
     write(format!("{text}\n").as_bytes());
 }
 
 fn write(lines: &[u8]) {
     LOG.write(io::stderr(), lines, || {
-        if TURNS.load(Relaxed) {
-            cluster::engine::turn_own_log();
+        if ROTATES.load(Relaxed) {
+            cluster::engine::rotate_stderr_log();
         }
     });
 }
 
-/// One event.
-struct Log;
+/// The writer for one log event.
+struct LogWriter;
 
-impl Write for Log {
+impl Write for LogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         write(event);
         Ok(event.len())
@@ -177,17 +193,17 @@ mod tests {
     use std::fs::File;
     use std::io::Read;
 
-    fn lost(stream: &Stream) -> u64 {
+    fn lost(stream: &LossyWriter) -> u64 {
         stream.state.lock().expect("no panic").lost
     }
 
-    fn write(stream: &Stream, out: impl AsFd, line: &str) {
+    fn write(stream: &LossyWriter, out: impl AsFd, line: &str) {
         stream.write(out, line.as_bytes(), || ());
     }
 
     #[test]
-    fn a_full_disk_and_a_closed_pipe_cost_lines() {
-        let stream = Stream::new(true);
+    fn full_disk_and_closed_pipe_drop_lines() {
+        let stream = LossyWriter::new(true);
         let full = File::options()
             .write(true)
             .open("/dev/full")
@@ -201,18 +217,18 @@ mod tests {
         let (mut reader, writer) = std::io::pipe().expect("a pipe");
         write(&stream, &writer, "four\n");
         drop(writer);
-        let mut said = String::new();
-        reader.read_to_string(&mut said).expect("read");
+        let mut output = String::new();
+        reader.read_to_string(&mut output).expect("read");
         assert_eq!(
-            said,
-            "(3 lines are missing here: nobody read them, or there was no room)\nfour\n"
+            output,
+            "(3 lines were dropped here: the reader stalled or the disk was full)\nfour\n"
         );
     }
 
-    /// A reader that stood still held up every thread that had something to say.
+    /// Regression test: a stalled reader blocked every thread that logged.
     #[test]
-    fn nobody_waits_for_a_reader_that_stands_still() {
-        let stream = Stream::new(false);
+    fn stalled_reader_does_not_block_writers() {
+        let stream = LossyWriter::new(false);
         let (mut reader, writer) = std::io::pipe().expect("a pipe");
         let line = "x".repeat(9999) + "\n";
         for _ in 0..100 {
@@ -224,11 +240,11 @@ mod tests {
         write(&stream, &writer, "the last\n");
         assert_eq!(lost(&stream), 0);
         drop(writer);
-        let mut said = String::new();
-        reader.read_to_string(&mut said).expect("read");
+        let mut output = String::new();
+        reader.read_to_string(&mut output).expect("read");
         assert!(
-            said.ends_with("\nthe last\n"),
-            "the line that was cut off has got its end"
+            output.ends_with("\nthe last\n"),
+            "the truncated line must be terminated"
         );
     }
 }

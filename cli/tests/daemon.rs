@@ -1,25 +1,25 @@
-//! The commands against a daemon that answers by rote: what they ask, what they print, how they end.
+//! Runs commands against a scripted daemon and checks their requests, output and exit codes.
 
 use cluster::api::status::ClusterStatus;
-use fsrepl::node::control::Control;
+use fsrepl::node::control::ControlServer;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
 
-/// A module of two nodes, and what it was asked.
-struct Daemon {
+/// A fake daemon with one two-node module. It records the requests that it receives.
+struct FakeDaemon {
     states: Vec<(String, String, String)>,
-    /// After an order.
-    then: Vec<(String, String, String)>,
-    answer: Result<Value, (FailureKind, String)>,
-    asked: Vec<(String, Value)>,
-    ordered: bool,
+    /// The node states after a command.
+    states_after: Vec<(String, String, String)>,
+    response: Result<Value, (FailureKind, String)>,
+    requests: Vec<(String, Value)>,
+    commanded: bool,
     since: u32,
 }
 
-type Shared = Arc<Mutex<Daemon>>;
+type Shared = Arc<Mutex<FakeDaemon>>;
 
 fn states(all: &[(&str, &str, &str)]) -> Vec<(String, String, String)> {
     all.iter()
@@ -29,20 +29,20 @@ fn states(all: &[(&str, &str, &str)]) -> Vec<(String, String, String)> {
         .collect()
 }
 
-fn daemon(before: &[(&str, &str, &str)], then: &[(&str, &str, &str)]) -> Shared {
-    let answer = Ok(taken(&["a", "b"]));
-    Arc::new(Mutex::new(Daemon {
+fn daemon(before: &[(&str, &str, &str)], states_after: &[(&str, &str, &str)]) -> Shared {
+    let response = Ok(accepted_by(&["a", "b"]));
+    Arc::new(Mutex::new(FakeDaemon {
         states: states(before),
-        then: states(then),
-        answer,
-        asked: Vec::new(),
-        ordered: false,
+        states_after: states(states_after),
+        response,
+        requests: Vec::new(),
+        commanded: false,
         since: 0,
     }))
 }
 
-/// Nodes that took an order.
-fn taken(nodes: &[&str]) -> Value {
+/// Returns a response in which `nodes` accepted the command.
+fn accepted_by(nodes: &[&str]) -> Value {
     let nodes: Vec<Value> = nodes
         .iter()
         .map(|node| json!({ "node": node, "follows": "it stops" }))
@@ -56,7 +56,7 @@ const IN_SYNC: [(&str, &str, &str); 2] =
 const SWAPPED: [(&str, &str, &str); 2] =
     [("SECOND", "ready", "in_sync"), ("PRIM", "ready", "in_sync")];
 
-impl Daemon {
+impl FakeDaemon {
     fn status(&self) -> Value {
         let nodes: Vec<Value> = ["a", "b"]
             .iter()
@@ -71,8 +71,8 @@ impl Daemon {
                               "can_fail_over": { "now": self.states[0].0 == "PRIM", "reason": "r", "reason_code": "c" } }] })
     }
 
-    fn answer(&mut self, verb: &str, args: &Value) -> Result<Value, Failure> {
-        self.asked.push((verb.to_owned(), args.clone()));
+    fn respond(&mut self, verb: &str, args: &Value) -> Result<Value, Failure> {
+        self.requests.push((verb.to_owned(), args.clone()));
         match verb {
             "status" => {
                 let mut status = self.status();
@@ -82,47 +82,48 @@ impl Daemon {
                 Ok(status)
             }
             "log" => Ok(
-                json!({ "schema": 1, "position": u64::from(self.ordered), "events": self.events(args) }),
+                json!({ "schema": 1, "position": u64::from(self.commanded), "events": self.events(args) }),
             ),
             "engine" => {
                 Ok(json!({ "schema": 1, "node": "b", "answer": { "schema": 1, "nodes": 2 } }))
             }
-            _ => self.order(args),
+            _ => self.run_command(args),
         }
     }
 
     fn events(&self, args: &Value) -> Value {
-        if !self.ordered || args["after"] != 0 || args["node"] != "a" {
+        if !self.commanded || args["after"] != 0 || args["node"] != "a" {
             return json!([]);
         }
         json!([{ "schema": 1, "seq": 1, "time": "t", "node": "a", "module": "db", "kind": "state", "state": "WAIT",
                  "reason": "it happens", "reason_code": "happens" }])
     }
 
-    fn order(&mut self, args: &Value) -> Result<Value, Failure> {
+    fn run_command(&mut self, args: &Value) -> Result<Value, Failure> {
         if args["dry_run"] != true {
-            self.ordered = true;
+            self.commanded = true;
             self.since += 1;
-            self.states = self.then.clone();
+            self.states = self.states_after.clone();
         }
-        self.answer.clone().map_err(|(kind, why)| {
-            Failure::new(kind, "cannot do that", why, "see `understudy status`")
+        self.response.clone().map_err(|(kind, reason)| {
+            Failure::new(kind, "cannot do that", reason, "see `understudy status`")
         })
     }
 }
 
-/// Kept alive as long as it is to answer.
-fn serve(run: &Path, daemon: &Shared) -> Control {
-    let answering = daemon.clone();
+/// Serves the fake daemon until the returned server is dropped.
+fn serve(run: &Path, daemon: &Shared) -> ControlServer {
+    let shared = daemon.clone();
     let directory = cluster::daemon::socket_directory(run);
     std::fs::create_dir_all(&directory).expect("made");
-    let answer = move |asked: Value| {
-        answering
+    let handler = move |request: Value| {
+        shared
             .lock()
-            .expect("whole")
-            .answer(asked["verb"].as_str().expect("a verb"), &asked["args"])
+            .expect("not poisoned")
+            .respond(request["verb"].as_str().expect("a verb"), &request["args"])
     };
-    Control::start(&directory, cluster::daemon::SOCKET, answer).expect("it answers")
+    ControlServer::start(&directory, cluster::daemon::SOCKET, handler)
+        .expect("the control server starts")
 }
 
 fn understudy(run: &Path, args: &[&str]) -> Output {
@@ -140,8 +141,9 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// What it printed, when it ended with this code; a failure is one line that says so.
-fn ends(daemon: &Shared, args: &[&str], code: i32, says: &str) -> String {
+/// Runs the binary, asserts its exit code and that its output contains `expected`, and returns
+/// stdout. A failure must print exactly one line to stderr.
+fn run_and_expect(daemon: &Shared, args: &[&str], code: i32, expected: &str) -> String {
     let run = tempfile::tempdir().expect("a directory");
     let _control = serve(run.path(), daemon);
     let output = understudy(run.path(), args);
@@ -157,26 +159,26 @@ fn ends(daemon: &Shared, args: &[&str], code: i32, says: &str) -> String {
         "{args:?}: {stderr}"
     );
     assert!(
-        format!("{stdout}{stderr}").contains(says),
+        format!("{stdout}{stderr}").contains(expected),
         "{args:?}: {stdout}{stderr}"
     );
     stdout
 }
 
-fn was_asked(daemon: &Shared, verb: &str) -> Vec<Value> {
+fn requests_for(daemon: &Shared, verb: &str) -> Vec<Value> {
     daemon
         .lock()
-        .expect("whole")
-        .asked
+        .expect("not poisoned")
+        .requests
         .iter()
-        .filter(|(asked, _)| asked == verb)
+        .filter(|(name, _)| name == verb)
         .map(|(_, args)| args.clone())
         .collect()
 }
 
 #[test]
-fn a_start_waits_until_all_have_arrived() {
-    let stdout = ends(&daemon(&STOPPED, &IN_SYNC), &["start", "db"], 0, "");
+fn start_waits_until_all_nodes_are_ready() {
+    let stdout = run_and_expect(&daemon(&STOPPED, &IN_SYNC), &["start", "db"], 0, "");
     assert!(
         stdout.starts_with("db: PRIM on a, SECOND on b (") && stdout.lines().count() == 1,
         "{stdout}"
@@ -184,10 +186,10 @@ fn a_start_waits_until_all_have_arrived() {
 }
 
 #[test]
-fn steps_and_the_end_are_lines_of_json() {
+fn json_output_has_one_object_per_line() {
     let daemon = daemon(&IN_SYNC, &SWAPPED);
-    daemon.lock().expect("whole").answer = Ok(taken(&["a"]));
-    let stdout = ends(&daemon, &["--json", "swap", "db"], 0, "");
+    daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
+    let stdout = run_and_expect(&daemon, &["--json", "swap", "db"], 0, "");
     let lines: Vec<Value> = stdout
         .lines()
         .map(|line| serde_json::from_str(line).expect("JSON"))
@@ -201,12 +203,12 @@ fn steps_and_the_end_are_lines_of_json() {
 }
 
 #[test]
-fn a_refusal_is_3_with_the_reason() {
+fn refusal_exits_with_3_and_the_reason() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
-    daemon.lock().expect("whole").answer =
+    daemon.lock().expect("not poisoned").response =
         Err((FailureKind::Refused, "the secondary is not ready".into()));
-    ends(&daemon, &["swap", "db"], 3, "the secondary is not ready");
-    ends(
+    run_and_expect(&daemon, &["swap", "db"], 3, "the secondary is not ready");
+    run_and_expect(
         &daemon,
         &["swap", "db", "--dry-run"],
         3,
@@ -215,32 +217,32 @@ fn a_refusal_is_3_with_the_reason() {
 }
 
 #[test]
-fn what_does_not_arrive_is_4_and_what_cannot_go_on_is_3() {
+fn timeout_exits_with_4_and_blocked_start_with_3() {
     let looking = [
         ("WAIT", "not_ready", "looking"),
         ("WAIT", "not_ready", "looking"),
     ];
-    ends(
+    run_and_expect(
         &daemon(&STOPPED, &looking),
         &["start", "db", "--timeout", "300ms"],
         4,
-        "start db is not done yet",
+        "start db has not completed",
     );
     let first = [
         ("WAIT", "not_ready", "first_start"),
         ("WAIT", "not_ready", "first_start"),
     ];
-    ends(
+    run_and_expect(
         &daemon(&STOPPED, &first),
         &["start", "db"],
         3,
-        "cannot go on by itself: WAIT on a: because first_start",
+        "cannot proceed without intervention: WAIT on a: because first_start",
     );
     let gave_up = [
         ("STOP", "not_ready", "exhausted"),
         ("STOP", "not_ready", "exhausted"),
     ];
-    ends(
+    run_and_expect(
         &daemon(&STOPPED, &gave_up),
         &["start", "db"],
         1,
@@ -249,7 +251,7 @@ fn what_does_not_arrive_is_4_and_what_cannot_go_on_is_3() {
 }
 
 #[test]
-fn a_node_that_did_not_take_the_order_is_named() {
+fn node_that_missed_the_command_is_named() {
     let one = daemon(
         &STOPPED,
         &[
@@ -257,52 +259,52 @@ fn a_node_that_did_not_take_the_order_is_named() {
             ("STOP", "not_ready", "stopped"),
         ],
     );
-    one.lock().expect("whole").answer = Ok(
-        json!({ "nodes": [{ "node": "a" }], "failed": { "node": "b", "error": "cannot ask b: not reachable", "verb": "start" } }),
+    one.lock().expect("not poisoned").response = Ok(
+        json!({ "nodes": [{ "node": "a" }], "failed": { "node": "b", "error": "cannot query b: not reachable", "verb": "start" } }),
     );
-    let stdout = ends(
+    let stdout = run_and_expect(
         &one,
         &["start", "db"],
         1,
-        "`understudy start db --node b` when it is back",
+        "when b is back, run `understudy start db --node b`",
     );
     assert!(stdout.starts_with("db: ALONE on a"), "{stdout}");
 }
 
 #[test]
-fn without_waiting_and_only_trying() {
+fn no_wait_and_dry_run_return_immediately() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
-    ends(
+    run_and_expect(
         &daemon,
         &["stop", "db", "--no-wait"],
         0,
-        "db: stop ordered on a, b",
+        "db: stop requested on a, b",
     );
-    daemon.lock().expect("whole").answer = Ok(taken(&["a"]));
-    ends(
+    daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
+    run_and_expect(
         &daemon,
         &["stop", "db", "--dry-run"],
         0,
-        "db on a: would follow: it stops",
+        "db on a: expected result: it stops",
     );
-    ends(
+    run_and_expect(
         &daemon,
         &["checks", "off", "db", "--dry-run"],
         0,
-        "db on b: would follow: checks are off",
+        "db on b: expected result: checks are off",
     );
     assert!(
-        was_asked(&daemon, "checks").is_empty(),
-        "a switch that cannot be tried is not touched"
+        requests_for(&daemon, "checks").is_empty(),
+        "a switch without dry-run support must not be sent"
     );
     assert_eq!(
-        was_asked(&daemon, "stop").last().expect("asked")["dry_run"],
+        requests_for(&daemon, "stop").last().expect("asked")["dry_run"],
         true
     );
 }
 
 #[test]
-fn a_promotion_says_what_is_lost() {
+fn promotion_states_the_accepted_loss() {
     let serves = [
         ("ALONE", "ready", "alone"),
         ("STOP", "not_ready", "stopped"),
@@ -314,13 +316,13 @@ fn a_promotion_says_what_is_lost() {
         ],
         &serves,
     );
-    daemon.lock().expect("whole").answer = Ok(taken(&["a"]));
-    let stdout = ends(&daemon, &["promote", "db", "--accept", "outdated"], 0, "");
+    daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
+    let stdout = run_and_expect(&daemon, &["promote", "db", "--accept", "outdated"], 0, "");
     assert!(
-        stdout.starts_with("accepted as lost: everything that b wrote"),
+        stdout.starts_with("accepted data loss: everything that b wrote"),
         "{stdout}"
     );
-    assert_eq!(was_asked(&daemon, "promote")[0]["accept"], "outdated");
+    assert_eq!(requests_for(&daemon, "promote")[0]["accept"], "outdated");
 }
 
 #[test]
@@ -332,113 +334,114 @@ fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
     let daemon = daemon(&waits, &waits);
     let promote = |options: &[&str], code, expected| {
         let args = [&["promote", "db", "--accept", "outdated"], options].concat();
-        let stdout = ends(&daemon, &args, code, expected);
+        let stdout = run_and_expect(&daemon, &args, code, expected);
         assert!(!stdout.contains("accepted as lost"), "{stdout}");
     };
     let pending = "lost if the promotion succeeds: everything that b wrote";
-    daemon.lock().expect("whole").answer = Ok(taken(&["a"]));
+    daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
     promote(&["--dry-run"], 0, pending);
     promote(&["--no-wait"], 0, pending);
     promote(&["--timeout", "1s"], 4, pending);
-    daemon.lock().expect("whole").answer = Err((FailureKind::Refused, "b serves".into()));
+    daemon.lock().expect("not poisoned").response = Err((FailureKind::Refused, "b serves".into()));
     promote(&[], 3, "b serves");
 }
 
 #[test]
-fn switches_are_kept_at_once() {
+fn switches_take_effect_immediately() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
-    ends(
+    run_and_expect(
         &daemon,
         &["failover", "off", "db"],
         0,
         "db on a, b: automatic failover is off",
     );
-    assert_eq!(was_asked(&daemon, "failover")[0]["on"], false);
-    ends(
+    assert_eq!(requests_for(&daemon, "failover")[0]["on"], false);
+    run_and_expect(
         &daemon,
         &["drain", "db"],
         2,
-        "only servers of farms are drained",
+        "only farm servers can be drained",
     );
-    ends(&daemon, &["reset", "db"], 0, "forgotten");
+    run_and_expect(&daemon, &["reset", "db"], 0, "the failure count is reset");
 }
 
 #[test]
-fn status_is_the_daemon_s() {
+fn status_reflects_the_daemon() {
     let healthy = daemon(&IN_SYNC, &IN_SYNC);
-    let told: ClusterStatus =
-        serde_json::from_str(&ends(&healthy, &["status", "--json"], 0, "")).expect("JSON");
+    let status: ClusterStatus =
+        serde_json::from_str(&run_and_expect(&healthy, &["status", "--json"], 0, ""))
+            .expect("JSON");
     assert_eq!(
-        told,
-        serde_json::from_value(healthy.lock().expect("whole").status()).expect("a status")
+        status,
+        serde_json::from_value(healthy.lock().expect("not poisoned").status()).expect("a status")
     );
-    ends(
+    run_and_expect(
         &healthy,
         &["status", "db"],
         0,
-        "db runs on a. b has a full copy and takes over if a fails.",
+        "db is running on a. b is in sync and takes over if a fails.",
     );
-    ends(&healthy, &["status", "nothing"], 2, "name one of: db");
-    ends(
+    run_and_expect(&healthy, &["status", "nothing"], 2, "one of: db");
+    run_and_expect(
         &healthy,
         &["status", "--check"],
         0,
         "UNDERSTUDY OK - db: PRIM on a, SECOND on b |",
     );
-    ends(
+    run_and_expect(
         &daemon(&STOPPED, &STOPPED),
         &["status", "--check"],
         1,
         "UNDERSTUDY WARNING",
     );
     let waits = [("WAIT", "not_ready", "outdated"); 2];
-    ends(
+    run_and_expect(
         &daemon(&waits, &waits),
         &["status", "--check", "db"],
         2,
-        "UNDERSTUDY CRITICAL - db is down: nobody serves it.",
+        "UNDERSTUDY CRITICAL - db is down: no node is serving it.",
     );
 }
 
 #[test]
 fn a_wait_is_for_this_node_unless_another_is_named() {
     let daemon = daemon(&IN_SYNC, &IN_SYNC);
-    ends(&daemon, &["wait", "db", "--state", "PRIM"], 0, "");
-    ends(
+    run_and_expect(&daemon, &["wait", "db", "--state", "PRIM"], 0, "");
+    run_and_expect(
         &daemon,
         &["wait", "db", "--state", "SECOND", "--node", "b"],
         0,
         "",
     );
-    ends(
+    run_and_expect(
         &daemon,
         &["wait", "db", "--state", "SECOND", "--timeout", "300ms"],
         4,
         "db is not SECOND on a",
     );
-    ends(
+    run_and_expect(
         &daemon,
         &["wait", "db", "--state", "PRIM", "--node", "z"],
         2,
-        "name one of a, b",
+        "specify one of a, b",
     );
 }
 
 #[test]
-fn an_engine_is_asked_where_the_module_leads() {
+fn engine_requests_go_to_the_primary() {
     let daemon = daemon(&SWAPPED, &SWAPPED);
-    ends(
+    run_and_expect(
         &daemon,
         &["sync", "db"],
         0,
         "db is flushed to disk on both nodes",
     );
-    assert_eq!(was_asked(&daemon, "engine")[0]["verb"], "sync");
-    ends(&daemon, &["sync", "nothing"], 2, "name one of: db");
+    assert_eq!(requests_for(&daemon, "engine")[0]["verb"], "sync");
+    run_and_expect(&daemon, &["sync", "nothing"], 2, "one of: db");
 }
 
 #[test]
-fn without_a_daemon_it_is_6_and_says_how_to_start_one() {
+fn missing_daemon_exits_with_6_and_a_hint() {
     let run = tempfile::tempdir().expect("a directory");
     for args in [
         &["start", "db"][..],
@@ -453,7 +456,7 @@ fn without_a_daemon_it_is_6_and_says_how_to_start_one() {
         assert_eq!(output.status.code(), Some(6), "{args:?}: {stderr}");
         assert!(
             stderr.starts_with(
-                "understudy: cannot reach the daemon of this node: none runs here; start it"
+                "understudy: cannot reach the daemon of this node: it is not running; start it"
             ),
             "{stderr}"
         );
@@ -469,12 +472,12 @@ fn without_a_daemon_it_is_6_and_says_how_to_start_one() {
 }
 
 #[test]
-fn a_configuration_is_begun_and_a_module_made() {
+fn init_and_module_create_work_without_a_daemon() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("config");
-    let words = config.to_str().expect("plain").to_owned();
+    let config_arg = config.to_str().expect("plain").to_owned();
     let understudy = |args: &[&str]| {
-        let output = understudy(dir.path(), &[&["--config", &words], args].concat());
+        let output = understudy(dir.path(), &[&["--config", &config_arg], args].concat());
         (
             output.status.code(),
             text(&output.stdout),
@@ -495,12 +498,12 @@ fn a_configuration_is_begun_and_a_module_made() {
         Some(2)
     );
     assert!(!config.join("cluster.toml").exists());
-    let made = understudy(&init);
-    assert_eq!(made.0, Some(0), "{made:?}");
+    let result = understudy(&init);
+    assert_eq!(result.0, Some(0), "{result:?}");
     assert!(config.join("cluster.key").exists());
     let again = understudy(&init);
     assert!(
-        again.0 == Some(1) && again.2.contains("it is there already"),
+        again.0 == Some(1) && again.2.contains("it already exists"),
         "{again:?}"
     );
     let create = [
@@ -512,12 +515,12 @@ fn a_configuration_is_begun_and_a_module_made() {
         "--set",
         "directory=/srv/db",
     ];
-    let made = understudy(&[&create[..], &["--dry-run"]].concat());
+    let result = understudy(&[&create[..], &["--dry-run"]].concat());
     assert!(
-        made.0 == Some(0)
-            && made.1.contains("==> module.toml <==")
+        result.0 == Some(0)
+            && result.1.contains("==> module.toml <==")
             && !config.join("modules").exists(),
-        "{made:?}"
+        "{result:?}"
     );
     let missing = understudy(&create[..5]);
     assert!(
@@ -534,7 +537,7 @@ fn a_configuration_is_begun_and_a_module_made() {
 }
 
 #[test]
-fn a_support_file_is_made_without_a_daemon_and_holds_no_secrets() {
+fn support_bundle_needs_no_daemon_and_has_no_secrets() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("config");
     std::fs::create_dir_all(config.join("modules/db")).expect("made");
@@ -545,10 +548,10 @@ fn a_support_file_is_made_without_a_daemon_and_holds_no_secrets() {
     .expect("written");
     std::fs::write(config.join("cluster.key"), "secret").expect("written");
     let file = dir.path().join("support.json");
-    let words =
+    let paths =
         [config.to_str(), dir.path().to_str(), file.to_str()].map(|path| path.expect("plain"));
     let args = [
-        "--config", words[0], "--state", words[1], "support", words[2],
+        "--config", paths[0], "--state", paths[1], "support", paths[2],
     ];
     let output = understudy(dir.path(), &args);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
@@ -562,6 +565,6 @@ fn a_support_file_is_made_without_a_daemon_and_holds_no_secrets() {
     assert_eq!(
         understudy(dir.path(), &args).status.code(),
         Some(1),
-        "never over another file"
+        "an existing file must not be overwritten"
     );
 }

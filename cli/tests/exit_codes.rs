@@ -1,4 +1,5 @@
-//! The binary as scripts see it: exit codes, one line on stderr, nothing else.
+//! Checks the interface that scripts rely on: exit codes, and exactly one line on stderr for a
+//! failure.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -15,39 +16,39 @@ fn understudy(run: &Path, args: &[&str]) -> Output {
     command.output().expect("the binary runs")
 }
 
-fn fails(run: &Path, args: &[&str], code: i32, says: &str) {
+fn assert_fails(run: &Path, args: &[&str], code: i32, expected: &str) {
     let output = understudy(run, args);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{args:?}: {stderr}");
     assert!(output.stdout.is_empty(), "{args:?}");
     assert_eq!(stderr.lines().count(), 1, "{args:?}: {stderr}");
     assert!(
-        stderr.starts_with("understudy: ") && stderr.contains(says),
+        stderr.starts_with("understudy: ") && stderr.contains(expected),
         "{args:?}: {stderr}"
     );
 }
 
 #[test]
-fn every_failure_is_one_line_and_its_code() {
+fn every_failure_prints_one_line_with_its_exit_code() {
     let tmp = tempfile::tempdir().expect("a directory");
     let run = tmp.path();
     let peer = ["--to", "127.0.0.1:1"];
-    fails(run, &[], 2, "no command");
-    fails(run, &["swap"], 2, "swap");
-    fails(run, &["mount", "/"], 2, "--to");
-    fails(
+    assert_fails(run, &[], 2, "no command");
+    assert_fails(run, &["swap"], 2, "swap");
+    assert_fails(run, &["mount", "/"], 2, "--to");
+    assert_fails(
         run,
         &[&["mount", "/nowhere/at all", "--insecure"], &peer[..]].concat(),
         1,
         "/nowhere/at all",
     );
-    fails(
+    assert_fails(
         run,
         &[&["mount", "/", "--key", "/nowhere/key"], &peer[..]].concat(),
         2,
         "keygen",
     );
-    fails(
+    assert_fails(
         run,
         &[
             "receive",
@@ -59,10 +60,15 @@ fn every_failure_is_one_line_and_its_code() {
         1,
         "/nowhere",
     );
-    fails(run, &["man", "frobnicate"], 2, "frobnicate");
-    fails(run, &["status"], 6, "no replica runs here");
-    fails(run, &["status", "--json", "data"], 6, "data");
-    fails(run, &["sync", "data"], 6, "data");
+    assert_fails(run, &["man", "frobnicate"], 2, "frobnicate");
+    assert_fails(
+        run,
+        &["status"],
+        6,
+        "no daemon or replica is running on this node",
+    );
+    assert_fails(run, &["status", "--json", "data"], 6, "data");
+    assert_fails(run, &["sync", "data"], 6, "data");
 }
 
 #[test]
@@ -99,12 +105,12 @@ fn a_key_file_is_private_and_never_overwritten() {
     let before = std::fs::read(&file).expect("made");
     let mode = std::fs::metadata(&file).expect("made").permissions().mode();
     assert_eq!(mode & 0o7777, 0o600);
-    fails(tmp.path(), &["keygen", name], 1, name);
+    assert_fails(tmp.path(), &["keygen", name], 1, name);
     assert_eq!(std::fs::read(&file).expect("still there"), before);
 }
 
 #[test]
-fn mistakes_in_a_configuration_are_lines_and_one_failure() {
+fn config_errors_are_listed_with_one_failure() {
     let tmp = tempfile::tempdir().expect("a directory");
     let dir = tmp.path().to_str().expect("a name");
     std::fs::write(
@@ -128,10 +134,10 @@ fn mistakes_in_a_configuration_are_lines_and_one_failure() {
         "{stderr}"
     );
     let output = understudy(tmp.path(), &["--config", dir, "--json", "config", "check"]);
-    let told = String::from_utf8_lossy(&output.stdout);
+    let json = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(2));
     assert!(
-        told.starts_with('{') && told.contains("\"ok\":false") && told.contains("\"line\":2"),
-        "{told}"
+        json.starts_with('{') && json.contains("\"ok\":false") && json.contains("\"line\":2"),
+        "{json}"
     );
 }

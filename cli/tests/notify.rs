@@ -1,8 +1,9 @@
-//! `understudy notify test` against a web server and a mail server that speak TLS, with a certificate that this machine trusts.
+//! Runs `understudy notify test` against a web server and a mail server that use TLS with a trusted
+//! certificate.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "a test: clippy knows only functions marked as tests"
+    reason = "test helpers; clippy exempts only functions marked as tests"
 )]
 
 use rustls::pki_types::PrivateKeyDer;
@@ -17,13 +18,13 @@ use std::thread::{JoinHandle, spawn};
 
 type Client = BufReader<StreamOwned<ServerConnection, TcpStream>>;
 
-/// Serves one client with `talk`, which gives what it was told.
-fn serve(config: &Arc<ServerConfig>, talk: fn(Client) -> String) -> (u16, JoinHandle<String>) {
+/// Serves one client with `session`, which returns the data that it received.
+fn serve(config: &Arc<ServerConfig>, session: fn(Client) -> String) -> (u16, JoinHandle<String>) {
     let (listener, config) = (TcpListener::bind("127.0.0.1:0").unwrap(), config.clone());
     let port = listener.local_addr().unwrap().port();
     let served = move || {
         let (stream, _) = listener.accept().unwrap();
-        talk(BufReader::new(StreamOwned::new(
+        session(BufReader::new(StreamOwned::new(
             ServerConnection::new(config).unwrap(),
             stream,
         )))
@@ -56,45 +57,45 @@ fn web(mut client: Client) -> String {
 }
 
 fn mail(mut client: Client) -> String {
-    let (mut told, mut content) = (String::new(), false);
+    let (mut received, mut content) = (String::new(), false);
     client.get_mut().write_all(b"220 here\r\n").unwrap();
     loop {
         let line = line(&mut client);
-        told.push_str(&line);
-        let answer = match line.trim_end() {
+        received.push_str(&line);
+        let reply = match line.trim_end() {
             "." if content => "250 taken",
             _ if content => continue,
             "DATA" => "354 go on",
-            "QUIT" | "" => return told,
+            "QUIT" | "" => return received,
             hello if hello.starts_with("EHLO") => "250-here\r\n250 AUTH PLAIN",
             _ => "250 fine",
         };
-        content = answer.starts_with("354");
+        content = reply.starts_with("354");
         client
             .get_mut()
-            .write_all(format!("{answer}\r\n").as_bytes())
+            .write_all(format!("{reply}\r\n").as_bytes())
             .unwrap();
     }
 }
 
-fn understudy(home: &Path, words: &[&str]) -> Output {
+fn understudy(home: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
     command
         .arg("--config")
         .arg(home)
-        .args(words)
+        .args(args)
         .env("SSL_CERT_FILE", home.join("trusted.pem"))
         .env("UNDERSTUDY_LOG", "off");
     command.output().expect("the binary runs")
 }
 
 #[test]
-fn a_webhook_and_a_mail_server_are_told_by_tls() {
+fn webhook_and_mail_are_delivered_over_tls() {
     let temp = tempfile::tempdir().unwrap();
     let home = temp.path();
-    let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    fs::write(home.join("trusted.pem"), made.cert.pem()).unwrap();
-    let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+    let certified = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    fs::write(home.join("trusted.pem"), certified.cert.pem()).unwrap();
+    let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
     let config = ServerConfig::builder_with_provider(Arc::new(
         rustls::crypto::aws_lc_rs::default_provider(),
     ));
@@ -104,7 +105,7 @@ fn a_webhook_and_a_mail_server_are_told_by_tls() {
         .with_no_client_auth();
     let config = Arc::new(
         config
-            .with_single_cert(vec![made.cert.der().clone()], key)
+            .with_single_cert(vec![certified.cert.der().clone()], key)
             .unwrap(),
     );
 
@@ -128,37 +129,39 @@ fn a_webhook_and_a_mail_server_are_told_by_tls() {
     assert_eq!(
         refused.status.code(),
         Some(2),
-        "nobody is told: {}",
+        "no channel is configured: {}",
         String::from_utf8_lossy(&refused.stderr)
     );
 
-    let ((web_port, asked), (mail_port, mailed)) = (serve(&config, web), serve(&config, mail));
+    let ((web_port, web_request), (mail_port, mail_session)) =
+        (serve(&config, web), serve(&config, mail));
     let file = home.join("cluster.toml");
     let notify = format!(
         "[notify]\nwebhook = \"https://localhost:{web_port}/hook\"\nwebhook_body = '{{\"text\": \"{{text}}\"}}'\n\
          mail_server = \"smtps://me:secret@localhost:{mail_port}\"\nmail_from = \"understudy@example.org\"\nmail_to = [\"ops@example.org\"]\n"
     );
     fs::write(&file, fs::read_to_string(&file).unwrap() + &notify).unwrap();
-    let told = understudy(home, &["notify", "test"]);
+    let output = understudy(home, &["notify", "test"]);
     assert!(
-        told.status.success(),
+        output.status.success(),
         "{}{}",
-        String::from_utf8_lossy(&told.stdout),
-        String::from_utf8_lossy(&told.stderr)
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
     );
-    let (asked, mailed) = (asked.join().unwrap(), mailed.join().unwrap());
+    let (web_request, mail_session) = (web_request.join().unwrap(), mail_session.join().unwrap());
     assert!(
-        asked.starts_with("POST /hook") && asked.contains("{\"text\": \"This is a test"),
-        "{asked}"
+        web_request.starts_with("POST /hook")
+            && web_request.contains("{\"text\": \"This is a test"),
+        "{web_request}"
     );
     assert!(
-        mailed.contains("AUTH PLAIN")
-            && mailed.contains("RCPT TO:<ops@example.org>")
-            && mailed.contains("Subject: [shop]"),
-        "{mailed}"
+        mail_session.contains("AUTH PLAIN")
+            && mail_session.contains("RCPT TO:<ops@example.org>")
+            && mail_session.contains("Subject: [shop]"),
+        "{mail_session}"
     );
 
-    // Nobody is there any more.
+    // Both servers have exited.
     let failed = understudy(home, &["notify", "test"]);
     assert_eq!(failed.status.code(), Some(1));
     assert_eq!(String::from_utf8_lossy(&failed.stdout).lines().count(), 2);

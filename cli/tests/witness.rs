@@ -1,4 +1,5 @@
-//! The witness as a process: it says `ready`, votes, ends with code 0 on SIGTERM, and refuses what it cannot use.
+//! Tests the witness process: it prints `ready`, exits with 0 on SIGTERM, and rejects invalid
+//! arguments.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -27,16 +28,16 @@ fn first_line(child: &mut Child) -> String {
 }
 
 #[test]
-fn it_is_ready_ends_on_sigterm_and_keeps_a_record_for_each_key_file() {
+fn witness_starts_stops_and_keeps_one_record_per_key() {
     let home = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(home.path().join("keys")).expect("made");
     let key = home.path().join("keys/demo");
-    let made = Command::new(env!("CARGO_BIN_EXE_understudy"))
+    let keygen = Command::new(env!("CARGO_BIN_EXE_understudy"))
         .arg("keygen")
         .arg(&key)
         .output()
         .expect("runs");
-    assert!(made.status.success());
+    assert!(keygen.status.success());
     for (extra, ready) in [(&[][..], "ready\n"), (&["--json"], "{")] {
         let mut child = witness(home.path(), extra).spawn().expect("runs");
         let line = first_line(&mut child);
@@ -63,9 +64,9 @@ fn it_is_ready_ends_on_sigterm_and_keeps_a_record_for_each_key_file() {
 }
 
 #[test]
-fn a_missing_directory_of_keys_is_a_mistake_in_usage() {
+fn missing_key_directory_is_a_usage_error() {
     let home = tempfile::tempdir().expect("a directory");
-    let ended = witness(home.path(), &[]).output().expect("runs");
-    assert_eq!(ended.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&ended.stderr).contains("--keys"));
+    let output = witness(home.path(), &[]).output().expect("runs");
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--keys"));
 }

@@ -1,10 +1,13 @@
-//! Asking whether this node may go on without the other, in the real world: [`LeadRequest`] decides what to ask and what the answers mean, this
-//! carries questions over every network and waits.
+//! Requests permission for this node to continue without its peer.
+//!
+//! [`LeadRequest`] is the pure state machine that chooses the requests and interprets the
+//! responses. This module sends the requests over every network and waits for the result.
 
 use crate::fencer::Fencer;
-use crate::net::{Client, Identity, Keys, Message, Serials};
+use crate::net::{Client, Message, NodeIdentity, Serials, SharedKeys};
 use crate::quorum::{
-    AskEvent, AskSend, Granter, LeadDecision as Answered, LeadRequest, PeerQuestion, QuorumKind,
+    ArbitrationEvent, ArbitrationMessage, ConsentRequest, Granter, LeadDecision as Answered,
+    LeadRequest, QuorumKind,
 };
 use crate::replica::{Candidate, Generation};
 use crate::witness::{EtcdSettings, WitnessClient};
@@ -20,41 +23,43 @@ use uuid::Uuid;
 
 pub use crate::ping::ping;
 
-/// One question over one network waits for its answer at least so long: the peer has to write to its disk first.
-const CALL: Duration = Duration::from_secs(1);
-/// Bounds of the time between two looks at the clock.
-const TICK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
+/// The minimum timeout of one request on one network. The peer must write to its disk before it
+/// responds.
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The bounds of the polling interval.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 
-/// Who decides, and how it is reached.
+/// The configured quorum and the settings needed to reach it.
 #[derive(Clone, Debug)]
 pub enum QuorumClient {
-    /// Nobody.
+    /// No quorum is configured.
     None,
-    /// Our witness.
+    /// An `understudy witness` server.
     Witness {
-        /// Where.
+        /// The witness's address.
         address: SocketAddr,
-        /// Of the witness' key file.
-        keys: Keys,
+        /// The keys from the witness's key file.
+        keys: SharedKeys,
     },
-    /// An etcd that holds what the witness would.
+    /// An etcd cluster that stores the witness's records.
     Etcd(EtcdSettings),
-    /// An address that answers pings.
+    /// An address that responds to pings.
     Tiebreaker {
-        /// Usually the router.
+        /// The address to ping, usually the router's.
         address: IpAddr,
     },
 }
 
 impl QuorumClient {
-    /// As configured for `cluster`; reads the witness' key file. `state` is the node's state directory.
-    pub fn of(
+    /// Builds the settings from the configuration of `cluster`, reading the witness's key file.
+    /// `state` is the node's state directory.
+    pub fn from_config(
         configured: &config::Quorum,
         cluster: &str,
         state: &Path,
     ) -> Result<QuorumClient, KeyError> {
         Ok(match configured {
-            config::Quorum::Nobody => QuorumClient::None,
+            config::Quorum::Disabled => QuorumClient::None,
             config::Quorum::Tiebreaker { address } => {
                 QuorumClient::Tiebreaker { address: *address }
             }
@@ -77,24 +82,25 @@ impl QuorumClient {
     }
 }
 
-/// Who asks, for what, and whom.
+/// The settings of a [`ClusterArbiter`].
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// This node.
-    pub me: Identity,
-    /// The other one.
+pub struct ArbiterSettings {
+    /// This node's identity.
+    pub local: NodeIdentity,
+    /// The peer's node ID.
     pub peer: NodeId,
-    /// Where the other node's daemon listens, in order of networks.
+    /// The addresses of the peer's daemon, in network order.
     pub peer_addresses: Vec<SocketAddr>,
-    /// Of the cluster.
-    pub keys: Keys,
-    /// Servers that do not count for the other node.
+    /// The cluster's keys.
+    pub keys: SharedKeys,
+    /// The serial number of each node, by which a server that has been replaced is rejected as the
+    /// peer.
     pub serials: Serials,
     /// The module's name.
     pub module: String,
-    /// Who decides when the peer does not answer.
+    /// The quorum that decides if the peer does not respond.
     pub quorum: QuorumClient,
-    /// Times.
+    /// The timing profile.
     pub profile: Profile,
 }
 
@@ -107,78 +113,80 @@ pub struct PeerLoss {
     pub since_contact: Duration,
 }
 
-/// The end of a question.
+/// The result of arbitration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// Begin the generation.
+pub enum ArbiterDecision {
+    /// This node may begin the generation.
     Granted {
-        /// Who says so.
+        /// The party that granted the request.
         by: Granter,
-        /// Given up by the peer for it: to be remembered as past.
+        /// The generations that the peer has abandoned in favour of this one. They must be recorded
+        /// as past generations.
         superseded: Vec<Generation>,
     },
-    /// Another history has won.
+    /// The request was refused because another history has won.
     Refused {
-        /// In the operator's words.
+        /// The reason, for the operator.
         reason: String,
     },
-    /// Nobody has answered for [`Profile::hold`]: held replies get an error; the question may be asked again.
-    HeldTooLong,
-    /// The caller did not want to wait any longer.
+    /// No response arrived within [`Profile::suspend_timeout`]. Suspended requests must fail, and
+    /// arbitration may be retried.
+    SuspendTimeout,
+    /// The caller cancelled the request.
     Cancelled,
 }
 
-/// Asks for one module. Many threads may share it.
+/// Performs arbitration for one module. It can be shared between threads.
 pub struct ClusterArbiter {
     module: String,
     profile: Profile,
     kind: QuorumKind,
-    /// One for each network: all are asked at once.
+    /// One client for each network. All are queried concurrently.
     peers: Vec<Arc<Client>>,
-    quorum: Decider,
+    quorum: QuorumHandle,
     /// `None` unless fencing takes the place of a quorum.
     fencer: Option<Arc<Fencer>>,
 }
 
-/// Who decides, with the way there.
+/// A handle to the quorum.
 #[derive(Clone)]
-pub enum Decider {
-    Nobody,
-    /// Knows each module, or asks etcd what is known.
+pub enum QuorumHandle {
+    NoQuorum,
+    /// A witness server or etcd, which keeps a record for each module.
     Witness(Arc<WitnessClient>),
-    /// Only answers.
+    /// An address that only responds to pings and keeps no state.
     Tiebreaker(IpAddr),
 }
 
-impl Decider {
-    /// Nothing is connected before the first question.
-    pub fn of(quorum: &QuorumClient) -> Decider {
+impl QuorumHandle {
+    /// Creates the handle. It connects on the first request.
+    pub fn new(quorum: &QuorumClient) -> QuorumHandle {
         match quorum {
-            QuorumClient::None => Decider::Nobody,
+            QuorumClient::None => QuorumHandle::NoQuorum,
             QuorumClient::Witness { address, keys } => {
-                Decider::Witness(Arc::new(WitnessClient::new(*address, keys.clone())))
+                QuorumHandle::Witness(Arc::new(WitnessClient::new(*address, keys.clone())))
             }
             QuorumClient::Etcd(settings) => {
-                Decider::Witness(Arc::new(WitnessClient::etcd(settings.clone())))
+                QuorumHandle::Witness(Arc::new(WitnessClient::etcd(settings.clone())))
             }
-            QuorumClient::Tiebreaker { address } => Decider::Tiebreaker(*address),
+            QuorumClient::Tiebreaker { address } => QuorumHandle::Tiebreaker(*address),
         }
     }
 
-    /// The witness, if it is one.
+    /// Returns the witness client, or `None` for other kinds of quorum.
     pub fn witness(&self) -> Option<&Arc<WitnessClient>> {
         match self {
-            Decider::Witness(witness) => Some(witness),
+            QuorumHandle::Witness(witness) => Some(witness),
             _ => None,
         }
     }
 }
 
 impl ClusterArbiter {
-    /// Nothing is connected before the first question.
-    pub fn new(settings: Settings) -> ClusterArbiter {
-        let Settings {
-            me,
+    /// Creates an arbiter. It connects on the first request.
+    pub fn new(settings: ArbiterSettings) -> ClusterArbiter {
+        let ArbiterSettings {
+            local,
             peer,
             peer_addresses,
             keys,
@@ -188,8 +196,8 @@ impl ClusterArbiter {
             profile,
         } = settings;
         let client = |address| {
-            Arc::new(Client::among(
-                me.clone(),
+            Arc::new(Client::with_serials(
+                local.clone(),
                 Some(peer),
                 vec![address],
                 keys.clone(),
@@ -197,7 +205,7 @@ impl ClusterArbiter {
             ))
         };
         let kind = quorum.kind();
-        let quorum = Decider::of(&quorum);
+        let quorum = QuorumHandle::new(&quorum);
         ClusterArbiter {
             module,
             profile,
@@ -213,148 +221,157 @@ impl ClusterArbiter {
         ClusterArbiter { fencer, ..self }
     }
 
-    /// The way to the witness, for what is asked of it while all is well.
+    /// Returns the witness client, for requests made during normal operation.
     pub fn witness(&self) -> Option<&Arc<WitnessClient>> {
         self.quorum.witness()
     }
 
-    /// Asks for the right to begin `next`, the intent that `party` has on its disk, on the replicated set `set`, until there is an answer or
-    /// `cancelled` says so. `lives` tells whether the other node's heartbeats are heard.
+    /// Requests permission to begin generation `next` of the replicated set `set`. `party` must
+    /// already have recorded this intent on disk.
+    ///
+    /// Blocks until there is a decision, the suspend timeout expires, or `is_cancelled` returns
+    /// true. `is_peer_alive` reports whether the peer's heartbeats are being received.
     pub fn decide(
         &self,
         set: Uuid,
         party: Candidate,
         next: Generation,
         loss: PeerLoss,
-        lives: &dyn Fn() -> bool,
-        cancelled: &dyn Fn() -> bool,
-    ) -> Outcome {
-        let question = PeerQuestion { from: party, next };
+        is_peer_alive: &dyn Fn() -> bool,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> ArbiterDecision {
+        let query = ConsentRequest { from: party, next };
         let start = Instant::now();
-        let (tell, hear) = unbounded();
-        let round = Round::new(self, set, tell);
-        let mut ask = LeadRequest::new(
-            self.kind,
-            self.profile,
-            question,
-            Duration::ZERO,
-            loss.is_late,
-        );
+        let (event_sender, event_receiver) = unbounded();
+        let round = Round::new(self, set, event_sender);
+        let mut request =
+            LeadRequest::new(self.kind, self.profile, query, Duration::ZERO, loss.is_late);
         if let Some(fencer) = &self.fencer {
-            ask = ask.with_fencing(fencer.delay(), loss.since_contact);
+            request = request.with_fencing(fencer.delay(), loss.since_contact);
         }
-        let tick = (self.profile.patience / 4).clamp(TICK.0, TICK.1);
-        let pause = self.profile.patience.max(self.profile.pulse * 3);
-        let (mut event, mut before) = (AskEvent::Tick, Duration::ZERO);
+        let tick = (self.profile.peer_timeout / 4).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1);
+        let stall_threshold = self
+            .profile
+            .peer_timeout
+            .max(self.profile.heartbeat_interval * 3);
+        let (mut event, mut last_iteration) = (ArbitrationEvent::Tick, Duration::ZERO);
         loop {
             let now = start.elapsed();
-            if now.saturating_sub(before) > pause {
-                // This process did not run.
-                ask = ask.anew_and_late(now);
+            if now.saturating_sub(last_iteration) > stall_threshold {
+                // This process was paused.
+                request = request.restarted_late(now);
             }
-            before = now;
-            let (sends, verdict) = ask.step(now, event);
-            if let Some(verdict) = verdict {
-                return verdict.into();
+            last_iteration = now;
+            let (sends, decision) = request.step(now, event);
+            if let Some(decision) = decision {
+                return decision.into();
             }
             sends.into_iter().for_each(|send| round.send(send));
-            if cancelled() {
-                return Outcome::Cancelled;
+            if is_cancelled() {
+                return ArbiterDecision::Cancelled;
             }
-            if now >= self.profile.hold {
-                return Outcome::HeldTooLong;
+            if now >= self.profile.suspend_timeout {
+                return ArbiterDecision::SuspendTimeout;
             }
-            event = hear.recv_timeout(tick).unwrap_or_else(|_| {
-                if lives() {
-                    AskEvent::Lives
+            event = event_receiver.recv_timeout(tick).unwrap_or_else(|_| {
+                if is_peer_alive() {
+                    ArbitrationEvent::PeerHeartbeat
                 } else {
-                    AskEvent::Tick
+                    ArbitrationEvent::Tick
                 }
             });
         }
     }
 }
 
-impl From<Answered> for Outcome {
-    fn from(answered: Answered) -> Outcome {
-        match answered {
-            Answered::Granted { by, superseded } => Outcome::Granted { by, superseded },
-            Answered::Refused { reason } => Outcome::Refused {
+impl From<Answered> for ArbiterDecision {
+    fn from(decision: Answered) -> ArbiterDecision {
+        match decision {
+            Answered::Granted { by, superseded } => ArbiterDecision::Granted { by, superseded },
+            Answered::Refused { reason } => ArbiterDecision::Refused {
                 reason: reason.into(),
             },
         }
     }
 }
 
-/// The questions of one decision. Its answers go to that decision only, so that a late one meets no other.
+/// The requests of one decision. Each round has its own channel, so a late response cannot affect
+/// another decision.
 struct Round<'a> {
     arbiter: &'a ClusterArbiter,
     set: Uuid,
-    tell: Sender<AskEvent>,
-    /// Per network, then the quorum, then the ping per network: whether a question is under way there. A second one would only wait behind it.
-    busy: Vec<Arc<AtomicBool>>,
+    event_sender: Sender<ArbitrationEvent>,
+    /// Whether a request is in flight: one flag per network, one for the quorum, and one for the
+    /// ping on each network. A second request would only queue behind the first.
+    in_flight: Vec<Arc<AtomicBool>>,
     timeout: Duration,
 }
 
 impl<'a> Round<'a> {
-    fn new(arbiter: &'a ClusterArbiter, set: Uuid, tell: Sender<AskEvent>) -> Round<'a> {
-        let busy = (0..=2 * arbiter.peers.len())
+    fn new(
+        arbiter: &'a ClusterArbiter,
+        set: Uuid,
+        event_sender: Sender<ArbitrationEvent>,
+    ) -> Round<'a> {
+        let in_flight = (0..=2 * arbiter.peers.len())
             .map(|_| Arc::default())
             .collect();
         Round {
             arbiter,
             set,
-            tell,
-            busy,
-            timeout: CALL.max(arbiter.profile.resend * 4),
+            event_sender,
+            in_flight,
+            timeout: MIN_REQUEST_TIMEOUT.max(arbiter.profile.resend * 4),
         }
     }
 
-    fn send(&self, send: AskSend) {
+    fn send(&self, send: ArbitrationMessage) {
         let (timeout, set) = (self.timeout, self.set);
         let quorum = self.arbiter.peers.len();
         match (send, &self.arbiter.quorum) {
-            (AskSend::Peer(question), _) => {
-                let message = Arc::new(Message::Ask {
+            (ArbitrationMessage::Peer(peer_query), _) => {
+                let message = Arc::new(Message::ConsentRequest {
                     module: self.arbiter.module.clone(),
-                    question,
+                    request: peer_query,
                 });
                 for (network, peer) in self.arbiter.peers.iter().enumerate() {
                     let (peer, message) = (peer.clone(), message.clone());
-                    self.launch(network, move || ask_peer(&peer, &message, timeout));
+                    self.spawn_request(network, move || query_peer(&peer, &message, timeout));
                 }
                 if self.arbiter.fencer.is_some() {
                     self.ping_peer();
                 }
             }
-            (AskSend::Fence(query), _) => {
+            (ArbitrationMessage::Fence(query), _) => {
                 let fencer = self.arbiter.fencer.as_ref();
                 if fencer.is_some_and(|fencer| fencer.poll(query)) {
                     // The receiver lives as long as this round.
-                    let _ = self.tell.send(AskEvent::Fenced);
+                    let _ = self.event_sender.send(ArbitrationEvent::Fenced);
                 }
             }
-            (AskSend::Witness(request), Decider::Witness(witness)) => {
+            (ArbitrationMessage::Witness(request), QuorumHandle::Witness(witness)) => {
                 let witness = witness.clone();
-                self.launch(quorum, move || match witness.ask(set, &request, timeout) {
-                    Ok(reply) => Some(AskEvent::Witness(reply)),
-                    Err(error) => {
-                        tracing::debug!(%error, "the witness did not answer");
-                        None
+                self.spawn_request(quorum, move || {
+                    match witness.send_request(set, &request, timeout) {
+                        Ok(reply) => Some(ArbitrationEvent::Witness(reply)),
+                        Err(error) => {
+                            tracing::debug!(%error, "the witness did not respond");
+                            None
+                        }
                     }
                 });
             }
-            (AskSend::Ping, Decider::Tiebreaker(address)) => {
+            (ArbitrationMessage::Ping, QuorumHandle::Tiebreaker(address)) => {
                 let address = *address;
-                self.launch(quorum, move || match ping(address, timeout) {
-                    Ok(answered) => answered.then_some(AskEvent::Pong),
+                self.spawn_request(quorum, move || match ping(address, timeout) {
+                    Ok(responded) => responded.then_some(ArbitrationEvent::Pong),
                     Err(error) => {
-                        tracing::warn!(%error, %address, "the tiebreaker cannot be pinged");
+                        tracing::warn!(%error, %address, "failed to ping the tiebreaker");
                         None
                     }
                 });
             }
-            (AskSend::Witness(_) | AskSend::Ping, _) => {}
+            (ArbitrationMessage::Witness(_) | ArbitrationMessage::Ping, _) => {}
         }
     }
 
@@ -364,41 +381,50 @@ impl<'a> Round<'a> {
         let peers = &self.arbiter.peers;
         for (network, peer) in peers.iter().enumerate() {
             let (peer, timeout) = (peer.clone(), self.timeout);
-            self.launch(peers.len() + 1 + network, move || {
-                peer.ping(timeout).is_ok().then_some(AskEvent::Lives)
+            self.spawn_request(peers.len() + 1 + network, move || {
+                peer.ping(timeout)
+                    .is_ok()
+                    .then_some(ArbitrationEvent::PeerHeartbeat)
             });
         }
     }
 
-    fn launch(&self, place: usize, work: impl FnOnce() -> Option<AskEvent> + Send + 'static) {
-        let (busy, tell) = (self.busy[place].clone(), self.tell.clone());
-        if busy.swap(true, Ordering::SeqCst) {
+    fn spawn_request(
+        &self,
+        slot: usize,
+        work: impl FnOnce() -> Option<ArbitrationEvent> + Send + 'static,
+    ) {
+        let (in_flight, event_sender) = (self.in_flight[slot].clone(), self.event_sender.clone());
+        if in_flight.swap(true, Ordering::SeqCst) {
             return;
         }
-        let freed = busy.clone();
+        let flag = in_flight.clone();
         let run = move || {
             let event = work();
-            busy.store(false, Ordering::SeqCst);
-            // Nobody hears it when the decision has been made.
-            event.map(|event| tell.send(event));
+            in_flight.store(false, Ordering::SeqCst);
+            // The receiver is gone if the decision has already been made.
+            event.map(|event| event_sender.send(event));
         };
         if let Err(error) = std::thread::Builder::new().name("ask".into()).spawn(run) {
-            freed.store(false, Ordering::SeqCst);
-            tracing::warn!(%error, "no thread for a question");
+            flag.store(false, Ordering::SeqCst);
+            tracing::warn!(%error, "failed to start a thread for an arbitration request");
         }
     }
 }
 
-fn ask_peer(peer: &Client, message: &Message, timeout: Duration) -> Option<AskEvent> {
-    match peer.ask(message, timeout) {
-        Ok(Message::Answer { next, answer }) => Some(AskEvent::Peer(next, answer)),
+fn query_peer(peer: &Client, message: &Message, timeout: Duration) -> Option<ArbitrationEvent> {
+    match peer.request(message, timeout) {
+        Ok(Message::ConsentResponse {
+            next,
+            answer: response,
+        }) => Some(ArbitrationEvent::Peer(next, response)),
         Ok(Message::Error { code, reason }) => {
-            tracing::warn!(code, "the peer could not answer: {reason}");
+            tracing::warn!(code, "the peer returned an error: {reason}");
             None
         }
         Ok(_) => None,
         Err(error) => {
-            tracing::debug!(%error, "the peer did not answer");
+            tracing::debug!(%error, "the peer did not respond");
             None
         }
     }

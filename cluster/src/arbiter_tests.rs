@@ -1,8 +1,8 @@
 use super::*;
 use crate::net::Server;
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{Answer, LeadRefusal};
-use crate::replica::{Replica, Right};
+use crate::quorum::{ConsentResponse, LeadRefusal};
+use crate::replica::{LeaseHolder, Replica};
 use crate::witness;
 use fsrepl::wire::Key;
 use std::net::TcpListener;
@@ -11,26 +11,26 @@ use std::sync::atomic::AtomicUsize;
 const SET: Uuid = Uuid::from_u128(77);
 const LONG: Duration = Duration::from_secs(60);
 
-fn keys(number: u8) -> Keys {
+fn keys(number: u8) -> SharedKeys {
     KeyRing::new(vec![Key::new([number; 16], [number; 32])])
         .unwrap()
         .into()
 }
 
-fn node(number: u16) -> Identity {
-    Identity::node("demo", NodeId(number), format!("node{number}"))
+fn node(number: u16) -> NodeIdentity {
+    NodeIdentity::node("demo", NodeId(number), format!("node{number}"))
 }
 
 fn generation(number: u128) -> Generation {
     Uuid::from_u128(number)
 }
 
-/// A primary in sync that has lost its secondary and wants to begin generation 2.
+/// Returns an in-sync primary that has lost its secondary and intends to begin generation 2.
 fn primary() -> Candidate {
     let mut replica = Replica::first(generation(1));
-    replica.close_in();
-    replica.right = Right::Quorum;
-    replica.intend(generation(2));
+    replica.begin_mirroring();
+    replica.lease_holder = LeaseHolder::Quorum;
+    replica.record_intent(generation(2));
     Candidate {
         node: NodeId(1),
         replica,
@@ -39,13 +39,13 @@ fn primary() -> Candidate {
     }
 }
 
-fn settings(peer_addresses: Vec<SocketAddr>, quorum: QuorumClient) -> Settings {
+fn settings(peer_addresses: Vec<SocketAddr>, quorum: QuorumClient) -> ArbiterSettings {
     let profile = Profile {
-        hold: LONG,
+        suspend_timeout: LONG,
         ..Profile::LAN
     };
-    Settings {
-        me: node(1),
+    ArbiterSettings {
+        local: node(1),
         peer: NodeId(2),
         peer_addresses,
         keys: keys(1),
@@ -56,11 +56,14 @@ fn settings(peer_addresses: Vec<SocketAddr>, quorum: QuorumClient) -> Settings {
     }
 }
 
-/// The peer's daemon, which answers like this.
-fn peer(answer: impl Fn(&PeerQuestion) -> Message + Send + Sync + 'static) -> Server {
+/// Starts a peer daemon that responds with `respond`.
+fn start_peer(respond: impl Fn(&ConsentRequest) -> Message + Send + Sync + 'static) -> Server {
     let handler = move |_: &_, request: Vec<u8>| {
-        Message::answer(&request, |message| match message {
-            Message::Ask { module, question } if module == "db" => answer(&question),
+        Message::respond(&request, |message| match message {
+            Message::ConsentRequest {
+                module,
+                request: query,
+            } if module == "db" => respond(&query),
             _ => Message::error("unknown_module", "no such module"),
         })
     };
@@ -75,18 +78,22 @@ fn peer(answer: impl Fn(&PeerQuestion) -> Message + Send + Sync + 'static) -> Se
     .unwrap()
 }
 
-fn dead() -> (TcpListener, SocketAddr) {
+fn unresponsive_listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.4:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
 
-fn decide(settings: Settings) -> Outcome {
+fn decide(settings: ArbiterSettings) -> ArbiterDecision {
     decide_with(&ClusterArbiter::new(settings), primary(), generation(2))
 }
 
 /// Runs a decision that is never cancelled.
-fn decide_with(arbiter: &ClusterArbiter, candidate: Candidate, next: Generation) -> Outcome {
+fn decide_with(
+    arbiter: &ClusterArbiter,
+    candidate: Candidate,
+    next: Generation,
+) -> ArbiterDecision {
     arbiter.decide(
         SET,
         candidate,
@@ -98,23 +105,23 @@ fn decide_with(arbiter: &ClusterArbiter, candidate: Candidate, next: Generation)
 }
 
 #[test]
-fn the_peers_consent_is_enough_and_comes_over_the_network_that_works() {
-    let server = peer(|question| Message::Answer {
-        next: question.next,
-        answer: Answer::Yes {
+fn peer_consent_over_any_working_network_suffices() {
+    let server = start_peer(|query| Message::ConsentResponse {
+        next: query.next,
+        answer: ConsentResponse::Yes {
             abandoned: vec![generation(9)],
         },
     });
-    let (_silent, dead) = dead();
-    let verdict = decide(settings(
+    let (_silent, dead) = unresponsive_listener();
+    let decision = decide(settings(
         vec![dead, server.addresses()[0]],
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
         },
     ));
     assert_eq!(
-        verdict,
-        Outcome::Granted {
+        decision,
+        ArbiterDecision::Granted {
             by: Granter::Peer,
             superseded: vec![generation(9)]
         }
@@ -122,74 +129,72 @@ fn the_peers_consent_is_enough_and_comes_over_the_network_that_works() {
 }
 
 #[test]
-fn a_peer_with_newer_data_refuses() {
-    let server = peer(|question| Message::Answer {
-        next: question.next,
-        answer: Answer::No(LeadRefusal::Newer),
+fn peer_with_newer_data_refuses() {
+    let server = start_peer(|query| Message::ConsentResponse {
+        next: query.next,
+        answer: ConsentResponse::No(LeadRefusal::Newer),
     });
-    // Nobody else could end the question, however late the answer comes.
-    let verdict = decide(settings(
+    // The tiebreaker is unreachable, so only the peer can decide, however late it responds.
+    let decision = decide(settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
         },
     ));
-    assert!(matches!(verdict, Outcome::Refused { reason } if reason.contains("newer")));
+    assert!(matches!(decision, ArbiterDecision::Refused { reason } if reason.contains("newer")));
 }
 
 #[test]
-fn a_question_is_asked_again_until_it_is_answered() {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counted = asked.clone();
-    let server = peer(
-        move |question| match counted.fetch_add(1, Ordering::SeqCst) {
-            0 => Message::error("busy", "not yet"),
-            1 => Message::Answer {
-                next: generation(5),
-                answer: Answer::Yes { abandoned: vec![] },
-            },
-            _ => Message::Answer {
-                next: question.next,
-                answer: Answer::Yes { abandoned: vec![] },
-            },
+fn request_is_retried_until_a_matching_response() {
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counted = requests.clone();
+    let server = start_peer(move |query| match counted.fetch_add(1, Ordering::SeqCst) {
+        0 => Message::error("busy", "not yet"),
+        1 => Message::ConsentResponse {
+            next: generation(5),
+            answer: ConsentResponse::Yes { abandoned: vec![] },
         },
-    );
-    let verdict = decide(settings(
+        _ => Message::ConsentResponse {
+            next: query.next,
+            answer: ConsentResponse::Yes { abandoned: vec![] },
+        },
+    });
+    let decision = decide(settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
         },
     ));
     assert!(matches!(
-        verdict,
-        Outcome::Granted {
+        decision,
+        ArbiterDecision::Granted {
             by: Granter::Peer,
             ..
         }
     ));
     assert!(
-        asked.load(Ordering::SeqCst) >= 3,
-        "an answer about another generation counts for nothing"
+        requests.load(Ordering::SeqCst) >= 3,
+        "a response about another generation must be ignored"
     );
 }
 
 #[test]
-fn a_silent_peer_leaves_it_to_the_witness() {
-    let home = tempfile::tempdir().unwrap();
-    let (folder, state) = (home.path().join("keys"), home.path().join("state"));
-    std::fs::create_dir(&folder).unwrap();
-    let ring = KeyRing::generate_file(&folder.join("demo")).unwrap();
+fn witness_decides_when_the_peer_is_unreachable() {
+    let temp = tempfile::tempdir().unwrap();
+    let (keys_dir, state) = (temp.path().join("keys"), temp.path().join("state"));
+    std::fs::create_dir(&keys_dir).unwrap();
+    let ring = KeyRing::generate_file(&keys_dir.join("demo")).unwrap();
     let server =
-        witness::WitnessServer::start("127.0.0.1:0".parse().unwrap(), &folder, &state).unwrap();
-    let (_silent, dead) = dead();
+        witness::WitnessServer::start("127.0.0.1:0".parse().unwrap(), &keys_dir, &state).unwrap();
+    let (_silent, dead) = unresponsive_listener();
     let quorum = QuorumClient::Witness {
         address: server.address().unwrap(),
         keys: ring.into(),
     };
     let arbiter = ClusterArbiter::new(settings(vec![dead], quorum));
-    // It does not know the module: it cannot tell, so nobody is granted anything.
+    // The witness has no record of the module, so it grants nothing.
     let waits = AtomicUsize::new(0);
-    let verdict = arbiter.decide(
+    let decision = arbiter.decide(
         SET,
         primary(),
         generation(2),
@@ -197,11 +202,12 @@ fn a_silent_peer_leaves_it_to_the_witness() {
         &|| false,
         &|| waits.fetch_add(1, Ordering::SeqCst) > 20,
     );
-    assert_eq!(verdict, Outcome::Cancelled);
+    assert_eq!(decision, ArbiterDecision::Cancelled);
 
     let witness = arbiter.witness().unwrap();
-    let crate::quorum::witness::Reply::Known { incarnation, .. } =
-        witness.ask(SET, &WitnessRequest::Query, LONG).unwrap()
+    let crate::quorum::witness::Reply::Known { incarnation, .. } = witness
+        .send_request(SET, &WitnessRequest::Query, LONG)
+        .unwrap()
     else {
         panic!("known")
     };
@@ -213,35 +219,36 @@ fn a_silent_peer_leaves_it_to_the_witness() {
         primary: NodeId(1),
         in_sync,
     };
-    witness.ask(SET, &register, LONG).unwrap();
-    let verdict = decide_with(&arbiter, primary(), generation(2));
+    witness.send_request(SET, &register, LONG).unwrap();
+    let decision = decide_with(&arbiter, primary(), generation(2));
     assert_eq!(
-        verdict,
-        Outcome::Granted {
+        decision,
+        ArbiterDecision::Granted {
             by: Granter::Witness,
             superseded: vec![]
         }
     );
-    // Another claim of the same generation finds that it has gone.
+    // A second claim based on the same generation is refused, because that generation has been
+    // superseded.
     let mut rival = primary();
     rival.node = NodeId(2);
-    let verdict = decide_with(&arbiter, rival, generation(3));
-    assert!(matches!(verdict, Outcome::Refused { reason } if reason.contains("quorum")));
+    let decision = decide_with(&arbiter, rival, generation(3));
+    assert!(matches!(decision, ArbiterDecision::Refused { reason } if reason.contains("quorum")));
 }
 
 #[test]
-fn a_tiebreaker_that_answers_grants_and_one_that_does_not_holds_too_long() {
+fn reachable_tiebreaker_grants_and_unreachable_one_times_out() {
     testbed::require_root();
-    let (_silent, dead) = dead();
-    let verdict = decide(settings(
+    let (_silent, dead) = unresponsive_listener();
+    let decision = decide(settings(
         vec![dead],
         QuorumClient::Tiebreaker {
             address: "127.0.0.1".parse().unwrap(),
         },
     ));
     assert_eq!(
-        verdict,
-        Outcome::Granted {
+        decision,
+        ArbiterDecision::Granted {
             by: Granter::Tiebreaker,
             superseded: vec![]
         }
@@ -252,47 +259,50 @@ fn a_tiebreaker_that_answers_grants_and_one_that_does_not_holds_too_long() {
             address: "240.0.0.1".parse().unwrap(),
         },
     );
-    short.profile.hold = Duration::from_millis(300);
-    assert_eq!(decide(short), Outcome::HeldTooLong);
+    short.profile.suspend_timeout = Duration::from_millis(300);
+    assert_eq!(decide(short), ArbiterDecision::SuspendTimeout);
 }
 
 #[test]
-fn without_a_quorum_a_silent_peer_is_left_behind() {
-    let (_silent, dead) = dead();
+fn unreachable_peer_without_quorum_is_granted_locally() {
+    let (_silent, dead) = unresponsive_listener();
     assert_eq!(
         decide(settings(vec![dead], QuorumClient::None)),
-        Outcome::Granted {
-            by: Granter::Nobody,
+        ArbiterDecision::Granted {
+            by: Granter::NoQuorum,
             superseded: vec![]
         }
     );
-    let mut own = primary();
-    own.replica.right = Right::Here;
+    let mut lease_holder = primary();
+    lease_holder.replica.lease_holder = LeaseHolder::Here;
     let arbiter = ClusterArbiter::new(settings(vec![dead], QuorumClient::None));
     assert_eq!(
-        decide_with(&arbiter, own, generation(2)),
-        Outcome::Granted {
-            by: Granter::Own,
+        decide_with(&arbiter, lease_holder, generation(2)),
+        ArbiterDecision::Granted {
+            by: Granter::LocalLease,
             superseded: vec![]
         }
     );
 }
 
 #[test]
-fn the_configured_quorum_is_taken_with_its_key() {
-    let home = tempfile::tempdir().unwrap();
-    let key_file = home.path().join("witness.key");
+fn configured_witness_requires_its_key_file() {
+    let temp = tempfile::tempdir().unwrap();
+    let key_file = temp.path().join("witness.key");
     let address: SocketAddr = "10.0.0.9:7409".parse().unwrap();
     let configured = config::Quorum::Witness {
         address,
         key_file: key_file.clone(),
     };
-    let of = |configured| QuorumClient::of(configured, "demo", home.path());
-    assert!(of(&configured).is_err());
+    let from_config = |configured| QuorumClient::from_config(configured, "demo", temp.path());
+    assert!(from_config(&configured).is_err());
     KeyRing::generate_file(&key_file).unwrap();
-    assert_eq!(of(&configured).unwrap().kind(), QuorumKind::Witness);
     assert_eq!(
-        of(&config::Quorum::Nobody).unwrap().kind(),
+        from_config(&configured).unwrap().kind(),
+        QuorumKind::Witness
+    );
+    assert_eq!(
+        from_config(&config::Quorum::Disabled).unwrap().kind(),
         QuorumKind::None
     );
 }

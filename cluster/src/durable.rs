@@ -1,4 +1,4 @@
-//! Small files that are there as a whole, or as they were before.
+//! Atomic and durable replacement of small files.
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -7,29 +7,33 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Replaces the file at `path`, mode 0600; on stable storage when this returns. After an error the file is the old one or the new one.
+/// Replaces the file at `path` with mode 0600. The content is on stable storage when this returns.
+/// After an error, the file has either the old or the new content.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let folder = path
+    let dir = path
         .parent()
-        .filter(|folder| !folder.as_os_str().is_empty())
+        .filter(|dir| !dir.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
-    let fresh = fresh_name(path);
+    let temp = temp_path(path);
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(&fresh)?;
+        .open(&temp)?;
     file.write_all(content)?;
     file.sync_all()?;
-    std::fs::rename(&fresh, path)?;
-    File::open(folder)?.sync_all()
+    std::fs::rename(&temp, path)?;
+    File::open(dir)?.sync_all()
 }
 
-/// The same for what has to be written on a full disk as well. Its former content stays beside it, and the next one is written over that:
-/// it needs no room, as long as it takes no more blocks (and where the file system does not write elsewhere each time, as btrfs does).
-pub fn renew(path: &Path, content: &[u8]) -> io::Result<()> {
-    let spare = fresh_name(path);
+/// Like [`replace`], for files that must also be writable on a full disk.
+///
+/// The previous content is kept in a spare file, which the next call overwrites. That needs no free
+/// space, provided that the content needs no additional blocks and the file system is not
+/// copy-on-write (as btrfs is).
+pub fn replace_using_spare(path: &Path, content: &[u8]) -> io::Result<()> {
+    let spare = temp_path(path);
     let write = || {
         let mut file = OpenOptions::new()
             .write(true)
@@ -45,7 +49,7 @@ pub fn renew(path: &Path, content: &[u8]) -> io::Result<()> {
     match renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE) {
         Err(Errno::NOENT | Errno::INVAL) => {
             std::fs::rename(&spare, path)?;
-            // For the next one. Nothing depends on it yet.
+            // Allocate the spare file for the next call. Nothing depends on it yet.
             let _ = write();
         }
         exchanged => exchanged?,
@@ -53,8 +57,8 @@ pub fn renew(path: &Path, content: &[u8]) -> io::Result<()> {
     File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// Where the next content is written before it gets the name.
-fn fresh_name(path: &Path) -> PathBuf {
+/// Returns the path to which new content is written before the rename.
+fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     PathBuf::from(name)
@@ -65,24 +69,25 @@ mod tests {
     use super::*;
     use std::fs;
 
-    /// An operator's stop was forgotten by the next boot, and a witness granted nothing, because their disks were full.
+    /// Regression test: with a full disk, an operator's stop was lost at the next boot, and a
+    /// witness could not grant any request.
     #[test]
-    fn what_is_written_again_takes_no_new_room() {
+    fn rewriting_reuses_the_same_inodes() {
         use std::os::unix::fs::MetadataExt;
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("record");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("record");
         let inodes = || {
-            let mut all: Vec<u64> = fs::read_dir(folder.path())
+            let mut all: Vec<u64> = fs::read_dir(dir.path())
                 .unwrap()
                 .map(|entry| entry.unwrap().metadata().unwrap().ino())
                 .collect();
             all.sort_unstable();
             all
         };
-        renew(&path, b"first").unwrap();
+        replace_using_spare(&path, b"first").unwrap();
         let before = inodes();
         for text in ["the second, which is longer", "3rd", ""] {
-            renew(&path, text.as_bytes()).unwrap();
+            replace_using_spare(&path, text.as_bytes()).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
         }
         assert_eq!((before.len(), inodes()), (2, before));

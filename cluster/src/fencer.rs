@@ -4,10 +4,10 @@
 //! in the run directory (docs/formats.md). [`crate::quorum::fence`] makes the decisions.
 
 use crate::config::Fence;
-use crate::module::process::Plan;
+use crate::module::process::CommandSpec;
 use crate::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
 use crate::{Moment, NodeId};
-use fsrepl::node::offline::boot_now;
+use fsrepl::node::offline::current_boot_id;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ impl Record {
     fn new(attempt: Attempt, error: Option<String>) -> Record {
         Record {
             schema: SCHEMA,
-            boot: boot_now(),
+            boot: current_boot_id(),
             attempt,
             error,
         }
@@ -48,7 +48,7 @@ impl Record {
     /// Returns `None` if the file is missing, damaged, or from another boot or version.
     fn read(path: &Path) -> Option<Record> {
         let record: Record = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-        (record.schema == SCHEMA && record.boot == boot_now()).then_some(record)
+        (record.schema == SCHEMA && record.boot == current_boot_id()).then_some(record)
     }
 
     /// Replaces the file atomically. It is not flushed, because it is void after a reboot.
@@ -242,15 +242,15 @@ pub fn confirm(run: &Path, peer: NodeId) -> io::Result<()> {
 
 /// Runs the agent against `node` and waits for it. An error means that the node may still be on.
 pub fn run_agent(config: &Fence, module: &str, node: &str) -> Result<(), String> {
-    let plan = Plan {
+    let plan = CommandSpec {
         command: config.command.iter().map(Into::into).collect(),
         environment: vec![
             ("UNDERSTUDY_NODE".to_owned(), node.to_owned()),
             ("UNDERSTUDY_MODULE".to_owned(), module.to_owned()),
         ],
-        folder: "/".into(),
+        working_dir: "/".into(),
     };
-    plan.must(&plan.name(), config.timeout)
+    plan.run_checked(&plan.name(), config.timeout)
 }
 
 fn state_file(run: &Path, peer: NodeId, extension: &str) -> PathBuf {

@@ -1,22 +1,22 @@
-//! The control plane: which node runs a module, and how it moves.
+//! The control plane, which decides where each module runs and moves it between nodes.
 //!
-//! What decides does nothing else: functions of state and event, with time and fresh generations passed in. A simulator runs
-//! them in a virtual world; the daemon runs them in this one.
+//! All decisions are pure functions of state and event, with time and new generations passed in.
+//! The simulator and the daemon run the same code.
 //!
-//! - [`replica`]: what a node's data is, and who of two leads;
-//! - [`heartbeat`]: whether a node is heard;
-//! - [`quorum`]: who may go on without the other;
-//! - [`failover`]: what one node does with one module, as one table;
-//! - [`controller`]: joins these for one module, without I/O;
-//! - [`config`]: what an administrator writes;
-//! - [`net`], [`witness`], [`arbiter`]: what travels, and who is asked;
+//! - [`replica`]: the state of a node's data, and which of two nodes becomes primary;
+//! - [`heartbeat`]: whether a node is reachable;
+//! - [`quorum`]: which node may continue without its peer;
+//! - [`failover`]: the state machine of one module on one node, as a table;
+//! - [`controller`]: combines the above for one module, without I/O;
+//! - [`config`]: the configuration files;
+//! - [`net`], [`witness`], [`arbiter`]: messages between nodes, and arbitration;
 //! - [`fencer`]: runs the fence agent;
-//! - [`invite`]: how a machine comes to be a node;
-//! - [`verdict`]: what a module has come to, in words for people;
+//! - [`invite`]: joining a machine to the cluster;
+//! - [`health`]: the health summary of a module;
 //! - [`engine`]: the data plane's processes;
-//! - [`module`]: what a daemon runs for a module: its application, its checks, its log;
-//! - [`notify`]: tells a command, a webhook, and by mail;
-//! - [`daemon`]: the shell around all of it.
+//! - [`module`]: a module's application, checks and log;
+//! - [`notify`]: notifications by command, webhook and mail;
+//! - [`daemon`]: the I/O shell around all of these.
 
 pub mod api;
 pub mod arbiter;
@@ -27,6 +27,7 @@ pub mod durable;
 pub mod engine;
 pub mod failover;
 pub mod fencer;
+pub mod health;
 pub mod heartbeat;
 pub mod invite;
 pub mod login;
@@ -37,29 +38,30 @@ pub mod ping;
 pub mod quorum;
 pub mod replica;
 pub mod templates;
-pub mod verdict;
 pub mod witness;
 
 use serde::{Deserialize, Serialize};
 
-/// A node's place in `cluster.toml`.
+/// Identifies a node by its position in `cluster.toml`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u16);
 
-/// Tells systemd, where it started this process, that commands are answered.
-pub fn ready() -> std::io::Result<()> {
+/// Notifies systemd that this process is ready to serve commands. Does nothing if systemd did not
+/// start it.
+pub fn notify_systemd_ready() -> std::io::Result<()> {
     sd_notify::notify(false, &[sd_notify::NotifyState::Ready])
 }
 
-/// Tells systemd, where it stops this process' unit, that this may take so long: what applications are allowed to take is in the
-/// modules' files, not in the unit's.
-pub fn stops_within(limit: std::time::Duration) {
+/// Extends systemd's stop timeout for this process's unit to `limit`. The stop timeouts of
+/// applications are configured in the module files, not in the unit.
+pub fn extend_systemd_stop_timeout(limit: std::time::Duration) {
     let limit = u32::try_from(limit.as_micros()).unwrap_or(u32::MAX);
-    // Nobody is there to be told where no systemd started it.
+    // There is no recipient if systemd did not start this process.
     let _ = sd_notify::notify(false, &[sd_notify::NotifyState::ExtendTimeoutUsec(limit)]);
 }
 
-/// A moment of this process' own clock: the time since an arbitrary start. It never goes back, may stand still while the
-/// process does not run, and is never compared with another process' clock.
+/// A point on this process's monotonic clock, as the time since an arbitrary start. It never
+/// decreases, may stand still while the process is not running, and is never compared with another
+/// process's clock.
 pub type Moment = std::time::Duration;

@@ -1,14 +1,16 @@
-//! Who may do what: users and their passwords, links that are good once, sessions that every node believes. No I/O but the users' file.
+//! Authentication for the console: users and passwords, single-use login links, and sessions that
+//! are valid on every node. The only I/O is on the users file.
 //!
-//! A session is a text with a seal made from the cluster's key, so that all nodes accept it and none has to remember it. The seal covers the
-//! user's password as well: who gets another one, or is removed, is out everywhere.
+//! A session token is a text with a MAC derived from the cluster key, so every node can verify it
+//! without storing it. The MAC also covers the user's password hash, so changing the password or
+//! removing the user ends the user's sessions on all nodes.
 
 use crate::config::is_name;
-use crate::net::Keys;
+use crate::net::SharedKeys;
 use crate::{Moment, durable};
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash};
-use fsrepl::places::network;
+use fsrepl::connection_limiter::source_prefix;
 use parking_lot::{Mutex, RwLock};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,87 +21,89 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What a user may do; each may do what those before it may.
+/// A user's permissions. Each role includes those listed before it.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Sees everything that is shown.
+    /// Has read-only access.
     Viewer,
-    /// Gives orders that lose nothing.
+    /// May also run commands that cannot lose data.
     Operator,
-    /// Everything, users included.
+    /// Has full access, including user management.
     Admin,
 }
 
-/// Somebody who has logged in.
+/// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Who {
+pub struct AuthenticatedUser {
     pub name: String,
     pub role: Role,
 }
 
-/// A user, as `users.toml` has him.
+/// A user, as stored in `users.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct User {
     pub name: String,
     pub role: Role,
-    /// As argon2 writes it.
+    /// The Argon2 hash of the password, in PHC format.
     pub password: String,
 }
 
-/// `users.toml`: beside `cluster.toml`, for root alone. The nodes tell each other; the one with the highest number is right.
+/// The content of `users.toml`, which is stored next to `cluster.toml` and readable only by root.
+/// The nodes exchange it, and the version with the highest number wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Users {
-    /// Grows with each change.
+    /// The version, incremented by each change.
     #[serde(default)]
     pub number: u64,
     #[serde(default)]
     pub user: Vec<User>,
 }
 
-/// A link is good for so long.
-const LINK_LIFE: Duration = Duration::from_secs(600);
-/// Links that were not used yet.
-const LINKS: usize = 8;
-/// Wrong words before one has to wait, longer each time.
-const TRIES: u32 = 5;
-/// After so long without another one they are forgotten.
-const FORGOTTEN: Duration = Duration::from_secs(900);
-/// Addresses of which wrong words are remembered.
-const STRANGERS: usize = 4096;
-/// Users.
-const USERS: usize = 200;
-/// Characters of a password.
-const PASSWORD_LEAST: usize = 8;
-/// Beside `cluster.toml`.
+/// How long a login link is valid.
+const LINK_LIFETIME: Duration = Duration::from_secs(600);
+/// The maximum number of unused login links.
+const MAX_LINKS: usize = 8;
+/// The number of failed attempts after which an exponential backoff applies.
+const ATTEMPTS_BEFORE_BACKOFF: u32 = 5;
+/// The time after the last failed attempt at which an address's failures are forgotten.
+const FAILURE_EXPIRY: Duration = Duration::from_secs(900);
+/// The maximum number of addresses whose failed attempts are tracked.
+const MAX_TRACKED_ADDRESSES: usize = 4096;
+/// The maximum number of users.
+const MAX_USERS: usize = 200;
+/// The minimum length of a password, in characters.
+const MIN_PASSWORD_CHARS: usize = 8;
+/// The name of the users file, next to `cluster.toml`.
 const USERS_FILE: &str = "users.toml";
-/// Whoever came by a link that root on a node has made.
-const ROOT: &str = "root";
-/// What seals are made for.
-const SEAL: &str = "understudy console session 1";
+/// The user name for sessions opened with a login link, which root creates on a node.
+const LINK_USER: &str = "root";
+/// The key derivation context of session MACs.
+const MAC_CONTEXT: &str = "understudy console session 1";
 
 impl Users {
-    /// Those of a configuration directory; none without a file.
+    /// Loads the users from a configuration directory. A missing file means no users.
     ///
     /// # Errors
-    /// A file that cannot be read or understood.
+    /// Fails if the file cannot be read or parsed.
     pub fn load(config: &Path) -> io::Result<Users> {
         match std::fs::read_to_string(config.join(USERS_FILE)) {
-            Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Users::default()),
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Users::default()),
             text => toml::from_str(&text?).map_err(io::Error::other),
         }
     }
 
-    /// On disk when this returns.
+    /// Writes the users file durably.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Fails if the file cannot be written.
     pub fn store(&self, config: &Path) -> io::Result<()> {
         let users = toml::to_string(self).map_err(io::Error::other)?;
-        let text =
-            format!("# Users of the console, made there. Passwords are argon2 hashes.\n{users}");
+        let text = format!(
+            "# Console users, managed in the console. Passwords are Argon2 hashes.\n{users}"
+        );
         durable::replace(&config.join(USERS_FILE), text.as_bytes())
     }
 
@@ -107,37 +111,39 @@ impl Users {
         self.user.iter().find(|user| user.name == name)
     }
 
-    /// Adds a user or changes one; of one that there is, `role` and `password` stay where none is given.
+    /// Adds or updates a user. An existing user keeps the current `role` and `password` where they
+    /// are `None`.
     ///
     /// # Errors
-    /// In words, with what would do.
+    /// Returns a message for the user if the name or password is invalid or the user limit is
+    /// reached.
     pub fn set(
         &mut self,
         name: &str,
         role: Option<Role>,
         password: Option<&str>,
     ) -> Result<(), String> {
-        if !is_name(name) || name == ROOT {
+        if !is_name(name) || name == LINK_USER {
             return Err(format!(
-                "`{name}` cannot be a user's name: use letters, digits, `.`, `_` and `-`"
+                "`{name}` is not a valid user name: use letters, digits, `.`, `_` and `-`"
             ));
         }
         let password = match (password, self.find(name)) {
-            (Some(text), _) if text.chars().count() < PASSWORD_LEAST => {
+            (Some(text), _) if text.chars().count() < MIN_PASSWORD_CHARS => {
                 return Err(format!(
-                    "the password is too short: it takes {} characters",
-                    PASSWORD_LEAST
+                    "the password is too short: it needs at least {} characters",
+                    MIN_PASSWORD_CHARS
                 ));
             }
-            (Some(text), _) => hash(text)?,
+            (Some(text), _) => hash_password(text)?,
             (None, Some(user)) => user.password.clone(),
             (None, None) => return Err("a new user needs a password".into()),
         };
         let role = role
             .or_else(|| Some(self.find(name)?.role))
             .unwrap_or(Role::Viewer);
-        if self.user.len() >= USERS && self.find(name).is_none() {
-            return Err(format!("there are {} users already", USERS));
+        if self.user.len() >= MAX_USERS && self.find(name).is_none() {
+            return Err(format!("the limit of {} users is reached", MAX_USERS));
         }
         self.user.retain(|user| user.name != name);
         self.user.push(User {
@@ -150,57 +156,59 @@ impl Users {
     }
 }
 
-fn hash(password: &str) -> Result<String, String> {
+fn hash_password(password: &str) -> Result<String, String> {
     Argon2::default()
         .hash_password(password.as_bytes())
         .map(|hash| hash.to_string())
-        .map_err(|why| why.to_string())
+        .map_err(|err| err.to_string())
 }
 
-fn unix(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs()
 }
 
-/// What a daemon has of its console, for who wants to go in.
+/// The daemon's state for access to the console.
 #[derive(Default)]
-pub struct Door {
-    pub login: Login,
-    /// In memory: no request waits for a disk.
+pub struct ConsoleAccess {
+    pub login: Authenticator,
+    /// Cached in memory, so that no request waits for the disk.
     users: RwLock<Users>,
-    /// Some other node may have older ones.
-    pub untold: AtomicBool,
-    /// It is worth trying now: until it is told, a new node lets no user in, and one that was away those who were removed.
-    pub tell: tokio::sync::Notify,
-    /// There may be other virtual addresses to answer at, or another certificate is due there.
-    pub readdress: tokio::sync::Notify,
-    /// SHA-256 of the certificate that browsers are shown; empty: the console is not served here.
+    /// True if another node may have an older version of the users.
+    pub needs_push: AtomicBool,
+    /// Triggers an immediate attempt to distribute the users. Until then, a new node accepts no
+    /// users, and a node that was offline still accepts removed ones.
+    pub push_now: tokio::sync::Notify,
+    /// Signals that the virtual addresses to listen on, or their certificate, may have changed.
+    pub addresses_changed: tokio::sync::Notify,
+    /// The SHA-256 fingerprint of the certificate presented to browsers. Empty if this node does
+    /// not serve the console.
     pub fingerprint: Mutex<String>,
 }
 
-impl Door {
-    /// The users of now.
+impl ConsoleAccess {
+    /// Returns the current users.
     pub fn users(&self) -> Users {
         self.users.read().clone()
     }
 
-    /// Reads them from the configuration directory; what cannot be read changes nothing.
+    /// Loads the users from the configuration directory. If that fails, the current users are kept.
     pub fn load(&self, config: &Path) {
-        self.untold.store(true, SeqCst);
+        self.needs_push.store(true, SeqCst);
         match Users::load(config) {
             Ok(users) => *self.users.write() = users,
-            Err(why) => {
-                tracing::error!(%why, file = USERS_FILE, "the console's users stay as they were")
+            Err(err) => {
+                tracing::error!(%err, file = USERS_FILE, "failed to load the console's users: keeping the current ones")
             }
         }
     }
 
-    /// Changes them, on disk when this returns; one change at a time.
+    /// Applies `change` and stores the result durably. Changes are serialised.
     ///
     /// # Errors
-    /// In words.
-    pub fn change(
+    /// Returns the error of `change`, or the cause if the file cannot be written.
+    pub fn update_users(
         &self,
         config: &Path,
         change: impl FnOnce(&mut Users) -> Result<(), String>,
@@ -209,143 +217,157 @@ impl Door {
         let mut next = users.clone();
         change(&mut next)?;
         next.number += 1;
-        next.store(config).map_err(|why| why.to_string())?;
-        self.untold.store(true, SeqCst);
+        next.store(config).map_err(|err| err.to_string())?;
+        self.needs_push.store(true, SeqCst);
         users.clone_from(&next);
         Ok(next)
     }
 
-    /// Another node has these: the higher number wins, and of equals one that both choose.
+    /// Merges the users received from another node. The higher version wins, and ties are broken
+    /// identically on both nodes.
     ///
     /// # Errors
-    /// What the disk says.
-    pub fn told(&self, config: &Path, theirs: Users) -> io::Result<()> {
+    /// Fails if the file cannot be written.
+    pub fn merge_users(&self, config: &Path, received: Users) -> io::Result<()> {
         let mut users = self.users.write();
-        if theirs > *users {
-            theirs.store(config)?;
-            *users = theirs;
-        } else if theirs < *users {
-            self.untold.store(true, SeqCst);
-            self.tell.notify_one();
+        if received > *users {
+            received.store(config)?;
+            *users = received;
+        } else if received < *users {
+            self.needs_push.store(true, SeqCst);
+            self.push_now.notify_one();
         }
         Ok(())
     }
 }
 
-/// Lets people in. One for the daemon.
+/// Verifies credentials and limits the rate of failed attempts. There is one for each daemon.
 #[derive(Default)]
-pub struct Login {
-    /// Digests of links that were not used yet, and until when each is good.
+pub struct Authenticator {
+    /// The digest and expiry time of each unused link.
     links: Mutex<Vec<(blake3::Hash, Moment)>>,
-    /// Wrong words by address, and when the last one came.
-    wrong: Mutex<BTreeMap<IpAddr, (u32, Moment)>>,
+    /// The number of failed attempts and the time of the last one, by source address.
+    failures: Mutex<BTreeMap<IpAddr, (u32, Moment)>>,
 }
 
-impl Login {
-    /// A word that lets one browser in as admin.
-    pub fn link(&self, now: Moment) -> String {
-        let word =
+impl Authenticator {
+    /// Creates a token that logs one browser in as an administrator.
+    pub fn create_link_token(&self, now: Moment) -> String {
+        let token =
             uuid::Uuid::new_v4().simple().to_string() + &uuid::Uuid::new_v4().simple().to_string();
         let mut links = self.links.lock();
         links.retain(|(_, until)| *until > now);
-        if links.len() >= LINKS {
+        if links.len() >= MAX_LINKS {
             links.remove(0);
         }
-        links.push((blake3::hash(word.as_bytes()), now + LINK_LIFE));
-        word
+        links.push((blake3::hash(token.as_bytes()), now + LINK_LIFETIME));
+        token
     }
 
-    /// Takes a link's word, once.
-    pub fn by_link(&self, word: &str, now: Moment) -> Option<Who> {
-        let (digest, mut links) = (blake3::hash(word.as_bytes()), self.links.lock());
-        let place = links
+    /// Redeems a link token. Each token works only once.
+    pub fn redeem_link_token(&self, token: &str, now: Moment) -> Option<AuthenticatedUser> {
+        let (digest, mut links) = (blake3::hash(token.as_bytes()), self.links.lock());
+        let index = links
             .iter()
             .position(|(known, until)| *known == digest && *until > now)?;
-        links.remove(place);
-        Some(Who {
-            name: ROOT.to_owned(),
+        links.remove(index);
+        Some(AuthenticatedUser {
+            name: LINK_USER.to_owned(),
             role: Role::Admin,
         })
     }
 
-    /// By name and password. It takes as long for a name that nobody has. Computes for tens of milliseconds.
-    pub fn by_password(users: &Users, name: &str, password: &str) -> Option<Who> {
-        // Of no password.
-        const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$c29tZXNhbHRzb21lc2FsdA$GIMCZ6JPnYUgIWyFJoMfRPTgGHQgW1dDRvjpRLoXVZ4";
+    /// Authenticates a user by name and password. This uses tens of milliseconds of CPU time, and
+    /// takes equally long for an unknown name.
+    pub fn verify_password(users: &Users, name: &str, password: &str) -> Option<AuthenticatedUser> {
+        // A hash that matches no password.
+        const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$c29tZXNhbHRzb21lc2FsdA$GIMCZ6JPnYUgIWyFJoMfRPTgGHQgW1dDRvjpRLoXVZ4";
         let user = users.find(name);
-        let hash = PasswordHash::new(user.map_or(NOBODY, |user| &user.password)).ok()?;
-        let fits = Argon2::default()
+        let hash = PasswordHash::new(user.map_or(DUMMY_HASH, |user| &user.password)).ok()?;
+        let is_valid = Argon2::default()
             .verify_password(password.as_bytes(), &hash)
             .is_ok();
-        user.filter(|_| fits).map(|user| Who {
+        user.filter(|_| is_valid).map(|user| AuthenticatedUser {
             name: user.name.clone(),
             role: user.role,
         })
     }
 
-    /// How long this address has to wait before its next word is looked at.
-    pub fn wait(&self, from: IpAddr, now: Moment) -> Duration {
-        let wrong = self.wrong.lock();
-        let Some((count, last)) = wrong.get(&network(from)) else {
+    /// Returns how long this address must wait before its next attempt is evaluated.
+    pub fn remaining_backoff(&self, from: IpAddr, now: Moment) -> Duration {
+        let failures = self.failures.lock();
+        let Some((count, last)) = failures.get(&source_prefix(from)) else {
             return Duration::ZERO;
         };
-        let pause = match count.checked_sub(TRIES) {
+        let backoff = match count.checked_sub(ATTEMPTS_BEFORE_BACKOFF) {
             Some(more) => Duration::from_secs(1 << more.min(5)),
             None => Duration::ZERO,
         };
-        (*last + pause).saturating_sub(now)
+        (*last + backoff).saturating_sub(now)
     }
 
-    /// A wrong word. Right ones in between change nothing: whoever has one password could guess another.
-    pub fn wrong(&self, from: IpAddr, now: Moment) {
-        let (from, mut wrong) = (network(from), self.wrong.lock());
-        wrong.retain(|_, (_, last)| *last + FORGOTTEN > now);
-        if wrong.len() >= STRANGERS && !wrong.contains_key(&from) {
-            let oldest = wrong
+    /// Records a failed attempt. Successful logins do not reset the count, because a user with one
+    /// valid password could then guess others.
+    pub fn record_failure(&self, from: IpAddr, now: Moment) {
+        let (from, mut failures) = (source_prefix(from), self.failures.lock());
+        failures.retain(|_, (_, last)| *last + FAILURE_EXPIRY > now);
+        if failures.len() >= MAX_TRACKED_ADDRESSES && !failures.contains_key(&from) {
+            let oldest = failures
                 .iter()
                 .min_by_key(|(_, (_, last))| *last)
                 .map(|(address, _)| *address);
-            oldest.and_then(|oldest| wrong.remove(&oldest));
+            oldest.and_then(|oldest| failures.remove(&oldest));
         }
-        let entry = wrong.entry(from).or_insert((0, now));
+        let entry = failures.entry(from).or_insert((0, now));
         *entry = (entry.0.saturating_add(1), now);
     }
 }
 
-/// One is logged in for so long; by a link shorter, because nothing but another key of the cluster ends that sooner.
-const SESSION: Duration = Duration::from_secs(12 * 3600);
-const LINK_SESSION: Duration = Duration::from_secs(3600);
+/// The lifetime of a session. Link sessions are shorter, because only a change of the cluster key
+/// can end them early.
+const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+const LINK_SESSION_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// The text of a session that begins now.
-pub fn session(keys: &Keys, users: &Users, who: &Who, now: SystemTime) -> String {
+/// Returns the token of a session that begins at `now`.
+pub fn create_session(
+    keys: &SharedKeys,
+    users: &Users,
+    principal: &AuthenticatedUser,
+    now: SystemTime,
+) -> String {
     let until = now
-        + if who.name == ROOT {
-            LINK_SESSION
+        + if principal.name == LINK_USER {
+            LINK_SESSION_LIFETIME
         } else {
-            SESSION
+            SESSION_LIFETIME
         };
-    let role = serde_json::json!(who.role);
+    let role = serde_json::json!(principal.role);
     let text = format!(
         "{}:{}:{}",
-        who.name,
+        principal.name,
         role.as_str().unwrap_or_default(),
-        unix(until)
+        unix_seconds(until)
     );
-    let seal = seal(
-        &keys.ring().first().derive(SEAL),
+    let mac = session_mac(
+        &keys.ring().first().derive(MAC_CONTEXT),
         &text,
-        users.find(&who.name),
+        users.find(&principal.name),
     );
-    format!("{text}:{}", seal.to_hex())
+    format!("{text}:{}", mac.to_hex())
 }
 
-fn seal(key: &[u8; 32], text: &str, user: Option<&User>) -> blake3::Hash {
+fn session_mac(key: &[u8; 32], text: &str, user: Option<&User>) -> blake3::Hash {
     let password = user.map_or("", |user| &user.password);
     blake3::keyed_hash(key, format!("{text}\n{password}").as_bytes())
 }
 
-/// Who has this session; nobody when it is over, or is none.
-pub fn who(keys: &Keys, users: &Users, session: &str, now: SystemTime) -> Option<Who> {
+/// Returns the user of a session token, or `None` if the token is expired or invalid.
+pub fn verify_session(
+    keys: &SharedKeys,
+    users: &Users,
+    session: &str,
+    now: SystemTime,
+) -> Option<AuthenticatedUser> {
     let (text, given) = session.rsplit_once(':')?;
     let given = blake3::Hash::from_hex(given).ok()?;
     let mut parts = text.split(':');
@@ -355,17 +377,17 @@ pub fn who(keys: &Keys, users: &Users, session: &str, now: SystemTime) -> Option
         parts.next()?.parse::<u64>().ok()?,
     );
     let user = users.find(name);
-    let known = name == ROOT || user.is_some();
-    // Keys are rotated while people are logged in.
-    let fits = keys
+    let known = name == LINK_USER || user.is_some();
+    // Accept every key of the ring, because keys may be rotated while users are logged in.
+    let is_valid = keys
         .ring()
         .iter()
-        .any(|key| seal(&key.derive(SEAL), text, user) == given);
-    if !known || !fits || until <= unix(now) {
+        .any(|key| session_mac(&key.derive(MAC_CONTEXT), text, user) == given);
+    if !known || !is_valid || until <= unix_seconds(now) {
         return None;
     }
     let role = serde_json::from_value(role.into()).ok()?;
-    Some(Who {
+    Some(AuthenticatedUser {
         name: name.to_owned(),
         role: user.map_or(role, |user| user.role),
     })
@@ -377,7 +399,7 @@ mod tests {
     use fsrepl::wire::KeyRing;
     use fsrepl::wire::keys::Key;
 
-    fn keys() -> Keys {
+    fn keys() -> SharedKeys {
         KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into()
     }
 
@@ -390,84 +412,99 @@ mod tests {
     }
 
     #[test]
-    fn a_password_lets_in_and_no_other_does() {
+    fn only_the_correct_password_authenticates() {
         let users = users();
         assert_eq!(
-            Login::by_password(&users, "anna", "correct horse"),
-            Some(Who {
+            Authenticator::verify_password(&users, "anna", "correct horse"),
+            Some(AuthenticatedUser {
                 name: "anna".into(),
                 role: Role::Operator
             })
         );
-        for (name, word) in [
+        for (name, token) in [
             ("anna", "wrong horse"),
             ("bert", "correct horse"),
             ("anna", ""),
         ] {
-            assert_eq!(Login::by_password(&users, name, word), None);
+            assert_eq!(Authenticator::verify_password(&users, name, token), None);
         }
     }
 
     #[test]
-    fn a_session_ends_with_its_time_its_user_and_its_password() {
+    fn session_ends_on_expiry_removal_or_password_change() {
         let (keys, mut users, now) = (keys(), users(), SystemTime::now());
-        let anna = Who {
+        let anna = AuthenticatedUser {
             name: "anna".into(),
             role: Role::Operator,
         };
-        let text = session(&keys, &users, &anna, now);
-        assert_eq!(who(&keys, &users, &text, now), Some(anna));
-        assert_eq!(who(&keys, &users, &text, now + SESSION), None, "over");
+        let text = create_session(&keys, &users, &anna, now);
+        assert_eq!(verify_session(&keys, &users, &text, now), Some(anna));
         assert_eq!(
-            who(&keys, &users, &text.replace("operator", "admin"), now),
+            verify_session(&keys, &users, &text, now + SESSION_LIFETIME),
+            None,
+            "expired"
+        );
+        assert_eq!(
+            verify_session(&keys, &users, &text.replace("operator", "admin"), now),
             None,
             "forged"
         );
         assert_eq!(
-            who(&super::tests::keys(), &users, &text, now),
+            verify_session(&super::tests::keys(), &users, &text, now),
             None,
-            "of another cluster"
+            "another cluster's key"
         );
         users.set("anna", None, Some("another horse")).unwrap();
-        assert_eq!(who(&keys, &users, &text, now), None, "another password");
-        assert_eq!(who(&keys, &Users::default(), &text, now), None, "removed");
+        assert_eq!(
+            verify_session(&keys, &users, &text, now),
+            None,
+            "changed password"
+        );
+        assert_eq!(
+            verify_session(&keys, &Users::default(), &text, now),
+            None,
+            "removed"
+        );
     }
 
     #[test]
-    fn a_link_is_good_once_and_for_ten_minutes() {
-        let login = Login::default();
-        let word = login.link(Moment::ZERO);
-        assert!(login.by_link("guessed", Moment::ZERO).is_none());
+    fn link_is_single_use_and_expires() {
+        let login = Authenticator::default();
+        let token = login.create_link_token(Moment::ZERO);
+        assert!(login.redeem_link_token("guessed", Moment::ZERO).is_none());
         assert!(
             login
-                .by_link(&word, Moment::ZERO)
-                .is_some_and(|who| who.role == Role::Admin)
+                .redeem_link_token(&token, Moment::ZERO)
+                .is_some_and(|principal| principal.role == Role::Admin)
         );
-        assert!(login.by_link(&word, Moment::ZERO).is_none());
-        let late = login.link(Moment::ZERO);
-        assert!(login.by_link(&late, LINK_LIFE).is_none());
+        assert!(login.redeem_link_token(&token, Moment::ZERO).is_none());
+        let late = login.create_link_token(Moment::ZERO);
+        assert!(login.redeem_link_token(&late, LINK_LIFETIME).is_none());
     }
 
     #[test]
-    fn who_guesses_waits_longer_each_time_and_nobody_else_does() {
+    fn backoff_grows_only_for_the_failing_address() {
         let (login, one, other) = (
-            Login::default(),
+            Authenticator::default(),
             IpAddr::from([10, 0, 0, 1]),
             IpAddr::from([10, 0, 0, 2]),
         );
         let at = Duration::from_secs;
-        (0..TRIES).for_each(|_| login.wrong(one, at(0)));
+        (0..ATTEMPTS_BEFORE_BACKOFF).for_each(|_| login.record_failure(one, at(0)));
         assert_eq!(
-            (login.wait(one, at(0)), login.wait(other, at(0))),
+            (
+                login.remaining_backoff(one, at(0)),
+                login.remaining_backoff(other, at(0))
+            ),
             (at(1), at(0))
         );
-        login.wrong(one, at(2));
-        assert_eq!(login.wait(one, at(2)), at(2));
-        assert_eq!(login.wait(one, at(9)), at(0));
+        login.record_failure(one, at(2));
+        assert_eq!(login.remaining_backoff(one, at(2)), at(2));
+        assert_eq!(login.remaining_backoff(one, at(9)), at(0));
     }
 
     #[test]
-    fn users_survive_their_file_and_are_for_root_alone() {
+    fn users_file_round_trips_with_mode_0600() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Users::load(dir.path()).unwrap(), Users::default());
         users().store(dir.path()).unwrap();
@@ -490,29 +527,29 @@ mod tests {
         );
     }
 
-    /// A node was away when somebody was removed, and brought him back.
+    /// Regression test: a node that was offline when a user was removed restored that user.
     #[test]
-    fn the_newest_users_win_on_all_nodes() {
+    fn newest_user_list_wins_on_all_nodes() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let (one, other) = (Door::default(), Door::default());
-        let made = one
-            .change(dirs[0].path(), |users| {
+        let (one, other) = (ConsoleAccess::default(), ConsoleAccess::default());
+        let created = one
+            .update_users(dirs[0].path(), |users| {
                 users.set("anna", Some(Role::Admin), Some("long enough"))
             })
             .unwrap();
-        other.told(dirs[1].path(), made.clone()).unwrap();
-        one.change(dirs[0].path(), |users| {
+        other.merge_users(dirs[1].path(), created.clone()).unwrap();
+        one.update_users(dirs[0].path(), |users| {
             users.user.clear();
             Ok(())
         })
         .unwrap();
-        one.untold.store(false, SeqCst);
-        one.told(dirs[0].path(), other.users()).unwrap();
+        one.needs_push.store(false, SeqCst);
+        one.merge_users(dirs[0].path(), other.users()).unwrap();
         assert!(
-            one.users().user.is_empty() && one.untold.load(SeqCst),
-            "the older ones are answered with the newer ones"
+            one.users().user.is_empty() && one.needs_push.load(SeqCst),
+            "receiving an older version must trigger sending the newer one"
         );
-        other.told(dirs[1].path(), one.users()).unwrap();
+        other.merge_users(dirs[1].path(), one.users()).unwrap();
         assert_eq!(other.users(), one.users());
         assert_eq!(Users::load(dirs[1].path()).unwrap(), one.users());
     }

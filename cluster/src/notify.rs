@@ -1,12 +1,14 @@
-//! Tells people who are not looking, by a command, a webhook and mail. Whoever has something to tell goes on at once. Each way has
-//! a thread and a queue of its own, so that one that leads nowhere holds up no other: it is tried again for an hour.
+//! Sends notifications by command, webhook and mail.
+//!
+//! Submitting a notification never blocks. Each channel has its own thread and queue, so a failing
+//! channel does not delay the others. A failed notification is retried for one hour.
 
 use super::module::limits;
-use super::module::output::{OutputSink, say};
-use super::module::process::{Plan, Ran, shortened};
+use super::module::output::{OutputSink, log_message};
+use super::module::process::{CommandSpec, RunOutput, summarize_output};
 use crate::config;
-use crate::verdict::Verdict;
-use crate::verdict::news::Incident;
+use crate::health::HealthSummary;
+use crate::health::incidents::Incident;
 use lettre::message::header::ContentType;
 use lettre::{Message, SmtpTransport, Transport};
 use parking_lot::{Condvar, Mutex};
@@ -19,24 +21,25 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 use ureq::tls::{RootCerts, TlsConfig};
 
-/// What is told.
+/// A notification.
 #[derive(Clone, Debug)]
-pub struct Notice {
+pub struct Notification {
     pub cluster: String,
-    /// Who tells it.
+    /// The node that sends the notification.
     pub node: String,
-    /// Of which module; empty: of none.
+    /// The affected module, or empty if there is none.
     pub module: String,
-    /// What happened.
-    pub news: Incident,
-    /// What the module has come to: what happened, what is lost, what to do.
-    pub verdict: Verdict,
+    /// The event that occurred.
+    pub incident: Incident,
+    /// The module's health summary: its state, the impact and the next step.
+    pub health: HealthSummary,
 }
 
-impl Notice {
-    /// By names: what a command has in its environment, and a webhook's text in braces. `text` is last, as it may hold anything.
+impl Notification {
+    /// Returns the named values that a command receives as environment variables and a webhook
+    /// template uses as `{name}`. `text` is last, because it may itself contain braces.
     fn values(&self) -> [(&'static str, String); 9] {
-        let action = if self.verdict.level == crate::verdict::Level::Ok {
+        let action = if self.health.level == crate::health::Level::Ok {
             "resolve"
         } else {
             "trigger"
@@ -45,20 +48,26 @@ impl Notice {
             ("cluster", self.cluster.clone()),
             ("node", self.node.clone()),
             ("module", self.module.clone()),
-            ("event", self.news.word().to_owned()),
-            ("level", self.verdict.level.word().to_lowercase()),
-            ("code", self.verdict.code.clone()),
+            ("event", self.incident.as_str().to_owned()),
+            ("level", self.health.level.as_str().to_lowercase()),
+            ("code", self.health.code.clone()),
             ("action", action.to_owned()),
-            ("title", self.news.title(&self.module, &self.verdict.code)),
+            (
+                "title",
+                self.incident.title(&self.module, &self.health.code),
+            ),
             (
                 "text",
-                shortened(&self.verdict.to_string(), limits::NOTICE_TEXT),
+                summarize_output(
+                    &self.health.to_string(),
+                    limits::MAX_NOTIFICATION_TEXT_BYTES,
+                ),
             ),
         ]
     }
 
     fn json(&self, time: &str) -> String {
-        let mut body = json!({ "schema": 1, "time": time, "verdict": self.verdict });
+        let mut body = json!({ "schema": 1, "time": time, "verdict": self.health });
         self.values()
             .into_iter()
             .for_each(|(name, value)| body[name] = json!(value));
@@ -66,266 +75,281 @@ impl Notice {
     }
 }
 
-/// Somebody who is told.
+/// A notification channel.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Way {
+enum Channel {
     Command(Vec<String>),
     Webhook(String, Option<String>),
     Mail(config::Smtp),
 }
 
-impl Way {
-    fn all(config: &config::Notify) -> Vec<Way> {
-        let command = config.command.clone().map(Way::Command);
+impl Channel {
+    fn from_config(config: &config::Notify) -> Vec<Channel> {
+        let command = config.command.clone().map(Channel::Command);
         let webhook = config
             .webhook
             .clone()
-            .map(|url| Way::Webhook(url, config.webhook_body.clone()));
+            .map(|url| Channel::Webhook(url, config.webhook_body.clone()));
         command
             .into_iter()
             .chain(webhook)
-            .chain(config.mail.clone().map(Way::Mail))
+            .chain(config.mail.clone().map(Channel::Mail))
             .collect()
     }
 
     fn name(&self) -> &'static str {
         match self {
-            Way::Command(_) => "the notify command",
-            Way::Webhook(..) => "the webhook",
-            Way::Mail(_) => "mail",
+            Channel::Command(_) => "the notify command",
+            Channel::Webhook(..) => "the webhook",
+            Channel::Mail(_) => "mail",
         }
     }
 
-    fn tell(&self, time: &str, notice: &Notice) -> Result<(), String> {
+    fn deliver(&self, time: &str, notification: &Notification) -> Result<(), String> {
         match self {
-            Way::Command(command) => run(command, time, notice),
-            Way::Webhook(url, body) => post(url, body.as_deref(), time, notice),
-            Way::Mail(mail) => send(mail, notice),
+            Channel::Command(command) => run(command, time, notification),
+            Channel::Webhook(url, body) => post_webhook(url, body.as_deref(), time, notification),
+            Channel::Mail(mail) => send_mail(mail, notification),
         }
     }
 }
 
-/// Tells. Dropping it lets what is under way come to its end and drops the rest.
+/// Delivers notifications in the background. Dropping it lets a delivery in progress finish and
+/// discards the queued ones.
 pub struct Notifier {
-    tellers: Mutex<Vec<Arc<Teller>>>,
+    workers: Mutex<Vec<Arc<NotifyWorker>>>,
     log: OutputSink,
 }
 
-struct Teller {
-    way: Way,
+struct NotifyWorker {
+    channel: Channel,
     log: OutputSink,
     queue: Mutex<Queue>,
-    news: Condvar,
+    wakeup: Condvar,
 }
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<(Instant, String, Notice)>,
+    pending: VecDeque<(Instant, String, Notification)>,
     dropped: u64,
-    end: bool,
+    is_stopped: bool,
 }
 
 impl Notifier {
-    /// Nobody is told before [`Notifier::configure`].
+    /// Creates a notifier without channels; see [`Notifier::configure`].
     pub fn new(log: OutputSink) -> Notifier {
         Notifier {
-            tellers: Mutex::default(),
+            workers: Mutex::default(),
             log,
         }
     }
 
-    /// Who is told from now on. What waits for somebody who stays is told.
+    /// Sets the channels. Channels that are unchanged keep their queued notifications.
     ///
     /// # Errors
-    /// A thread cannot be started.
+    /// Fails if a thread cannot be started.
     pub fn configure(&self, config: &config::Notify) -> io::Result<()> {
-        let mut tellers = self.tellers.lock();
-        let ways = Way::all(config);
-        tellers.retain(|teller| ways.contains(&teller.way) || teller.end());
-        for way in ways {
-            if tellers.iter().any(|teller| teller.way == way) {
+        let mut workers = self.workers.lock();
+        let channels = Channel::from_config(config);
+        workers.retain(|worker| channels.contains(&worker.channel) || worker.stop());
+        for channel in channels {
+            if workers.iter().any(|worker| worker.channel == channel) {
                 continue;
             }
-            let teller = Arc::new(Teller {
-                way,
+            let worker = Arc::new(NotifyWorker {
+                channel,
                 log: self.log.clone(),
                 queue: Mutex::default(),
-                news: Condvar::new(),
+                wakeup: Condvar::new(),
             });
-            let worker = teller.clone();
+            let thread_worker = worker.clone();
             thread::Builder::new()
                 .name("notify".to_owned())
-                .spawn(move || worker.run())?;
-            tellers.push(teller);
+                .spawn(move || thread_worker.run())?;
+            workers.push(worker);
         }
         Ok(())
     }
 
-    /// Somebody is told at all.
+    /// Returns true if at least one channel is configured.
     pub fn is_configured(&self) -> bool {
-        !self.tellers.lock().is_empty()
+        !self.workers.lock().is_empty()
     }
 
-    /// Lets it be told, sooner or later.
-    pub fn tell(&self, notice: &Notice) {
-        let time = now();
-        for teller in self.tellers.lock().iter() {
-            let mut queue = teller.queue.lock();
-            if queue.waiting.len() == limits::NOTICES {
-                queue.waiting.pop_front();
+    /// Queues a notification on every channel. A full queue drops its oldest entry.
+    pub fn notify(&self, notification: &Notification) {
+        let time = now_rfc3339();
+        for worker in self.workers.lock().iter() {
+            let mut queue = worker.queue.lock();
+            if queue.pending.len() == limits::NOTIFY_QUEUE_CAPACITY {
+                queue.pending.pop_front();
                 queue.dropped += 1;
             }
             queue
-                .waiting
-                .push_back((Instant::now(), time.clone(), notice.clone()));
+                .pending
+                .push_back((Instant::now(), time.clone(), notification.clone()));
             drop(queue);
-            teller.news.notify_one();
+            worker.wakeup.notify_one();
         }
     }
 }
 
 impl Drop for Notifier {
     fn drop(&mut self) {
-        for teller in self.tellers.lock().iter() {
-            teller.end();
+        for worker in self.workers.lock().iter() {
+            worker.stop();
         }
     }
 }
 
-/// Tells everybody now, once; what came of it, by who is told.
-pub fn test(
+/// Sends a test notification on every channel, synchronously and without retries. Returns each
+/// channel's name and result.
+pub fn send_test(
     config: &config::Notify,
     cluster: &str,
     node: &str,
 ) -> Vec<(&'static str, Result<(), String>)> {
-    let what = format!(
-        "This is a test: {node} of the cluster {cluster} tells you here when a module moves, is unprotected, is down, and when that is over."
+    let summary = format!(
+        "This is a test notification from {node} in cluster {cluster}. You will be notified here when a module moves to another node, becomes unprotected, goes down, or recovers."
     );
-    let verdict = Verdict {
-        level: crate::verdict::Level::Ok,
+    let health = HealthSummary {
+        level: crate::health::Level::Ok,
         code: "test".into(),
-        what,
+        situation: summary,
         lost: String::new(),
-        todo: String::new(),
+        next_step: String::new(),
     };
-    let notice = Notice {
+    let notification = Notification {
         cluster: cluster.into(),
         node: node.into(),
         module: String::new(),
-        news: Incident::Test,
-        verdict,
+        incident: Incident::Test,
+        health,
     };
-    Way::all(config)
+    Channel::from_config(config)
         .iter()
-        .map(|way| (way.name(), way.tell(&now(), &notice)))
+        .map(|channel| {
+            (
+                channel.name(),
+                channel.deliver(&now_rfc3339(), &notification),
+            )
+        })
         .collect()
 }
 
-fn now() -> String {
+fn now_rfc3339() -> String {
     humantime::format_rfc3339_micros(SystemTime::now()).to_string()
 }
 
-impl Teller {
-    /// Always false: it does not stay.
-    fn end(&self) -> bool {
-        self.queue.lock().end = true;
-        self.news.notify_one();
+impl NotifyWorker {
+    /// Stops the worker. Always returns false, for use in `retain`.
+    fn stop(&self) -> bool {
+        self.queue.lock().is_stopped = true;
+        self.wakeup.notify_one();
         false
     }
 
     fn run(&self) {
-        while let Some((since, time, notice)) = self.next() {
-            let mut pause = limits::NOTIFY_AGAIN;
-            let name = self.way.name();
-            while let Err(why) = self.way.tell(&time, &notice) {
-                if since.elapsed() + pause > limits::NOTIFY_FOR {
-                    say(
+        while let Some((since, time, notification)) = self.next() {
+            let mut backoff = limits::NOTIFY_RETRY_MIN;
+            let name = self.channel.name();
+            while let Err(err) = self.channel.deliver(&time, &notification) {
+                if since.elapsed() + backoff > limits::NOTIFY_RETRY_WINDOW {
+                    log_message(
                         &self.log,
-                        format!("{name} failed for too long, the notice is given up: {why}"),
+                        format!("{name} kept failing, so the notification is discarded: {err}"),
                     );
                     break;
                 }
-                if pause == limits::NOTIFY_AGAIN {
-                    say(
+                if backoff == limits::NOTIFY_RETRY_MIN {
+                    log_message(
                         &self.log,
-                        format!("{name} failed, and is tried again for an hour: {why}"),
+                        format!("{name} failed and will be retried for one hour: {err}"),
                     );
                 }
-                if self.ends_within(pause) {
+                if self.wait_for_stop(backoff) {
                     return;
                 }
-                pause = (pause * 2).min(limits::NOTIFY_PAUSE);
+                backoff = (backoff * 2).min(limits::NOTIFY_RETRY_MAX);
             }
         }
     }
 
-    fn next(&self) -> Option<(Instant, String, Notice)> {
+    fn next(&self) -> Option<(Instant, String, Notification)> {
         let mut queue = self.queue.lock();
         loop {
-            if queue.end {
+            if queue.is_stopped {
                 return None;
             }
             let dropped = std::mem::take(&mut queue.dropped);
             if dropped > 0 {
-                say(
+                log_message(
                     &self.log,
                     format!(
-                        "{dropped} notices are dropped: {} is too slow, or fails",
-                        self.way.name()
+                        "{dropped} notifications were dropped: {} is too slow or is failing",
+                        self.channel.name()
                     ),
                 );
             }
-            if let Some(first) = queue.waiting.pop_front() {
+            if let Some(first) = queue.pending.pop_front() {
                 return Some(first);
             }
-            self.news.wait(&mut queue);
+            self.wakeup.wait(&mut queue);
         }
     }
 
-    fn ends_within(&self, pause: Duration) -> bool {
-        let until = Instant::now() + pause;
+    fn wait_for_stop(&self, backoff: Duration) -> bool {
+        let until = Instant::now() + backoff;
         let mut queue = self.queue.lock();
-        while !queue.end && !self.news.wait_until(&mut queue, until).timed_out() {}
-        queue.end
+        while !queue.is_stopped && !self.wakeup.wait_until(&mut queue, until).timed_out() {}
+        queue.is_stopped
     }
 }
 
-fn run(command: &[String], time: &str, notice: &Notice) -> Result<(), String> {
-    let mut environment: Vec<(String, String)> = notice
+fn run(command: &[String], time: &str, notification: &Notification) -> Result<(), String> {
+    let mut environment: Vec<(String, String)> = notification
         .values()
         .into_iter()
         .map(|(name, value)| (format!("UNDERSTUDY_{}", name.to_uppercase()), value))
         .collect();
     environment.push(("UNDERSTUDY_TIME".to_owned(), time.to_owned()));
-    let plan = Plan {
+    let plan = CommandSpec {
         command: command.iter().map(OsString::from).collect(),
         environment,
-        folder: "/".into(),
+        working_dir: "/".into(),
     };
-    let Ran { ended, output } =
-        plan.run(Some(notice.json(time).as_bytes()), limits::NOTIFY_COMMAND)?;
-    match ended {
-        Some(end) if end.well() => Ok(()),
+    let RunOutput { exit, output } = plan.run(
+        Some(notification.json(time).as_bytes()),
+        limits::NOTIFY_COMMAND_TIMEOUT,
+    )?;
+    match exit {
+        Some(end) if end.success() => Ok(()),
         Some(end) => Err(format!(
             "{} {end}: {}",
             plan.name(),
-            shortened(&output, limits::SHOWN)
+            summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES)
         )),
         None => Err(format!(
-            "{} hung for {} and was killed",
+            "{} timed out after {} and was killed",
             plan.name(),
-            humantime::format_duration(limits::NOTIFY_COMMAND)
+            humantime::format_duration(limits::NOTIFY_COMMAND_TIMEOUT)
         )),
     }
 }
 
-/// The URL is in no message: it often is the secret.
-fn post(url: &str, template: Option<&str>, time: &str, notice: &Notice) -> Result<(), String> {
+/// Posts a notification to a webhook. Errors never include the URL, because it often contains a
+/// secret.
+fn post_webhook(
+    url: &str,
+    template: Option<&str>,
+    time: &str,
+    notification: &Notification,
+) -> Result<(), String> {
     let is_json =
         template.is_none_or(|template| serde_json::from_str::<serde_json::Value>(template).is_ok());
     let body = template.map_or_else(
-        || notice.json(time),
-        |template| fill(template, is_json, notice),
+        || notification.json(time),
+        |template| fill_template(template, is_json, notification),
     );
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let tls = TlsConfig::builder()
@@ -333,7 +357,7 @@ fn post(url: &str, template: Option<&str>, time: &str, notice: &Notice) -> Resul
         .unversioned_rustls_crypto_provider(provider)
         .build();
     let config = ureq::Agent::config_builder()
-        .timeout_global(Some(limits::WEBHOOK))
+        .timeout_global(Some(limits::WEBHOOK_TIMEOUT))
         .user_agent("understudy")
         .tls_config(tls)
         .build();
@@ -342,16 +366,16 @@ fn post(url: &str, template: Option<&str>, time: &str, notice: &Notice) -> Resul
     } else {
         "text/plain; charset=utf-8"
     };
-    let answer = ureq::Agent::new_with_config(config)
+    let response = ureq::Agent::new_with_config(config)
         .post(url)
         .header("Content-Type", kind)
         .send(body.as_bytes());
-    answer.map(drop).map_err(|error| error.to_string())
+    response.map(drop).map_err(|error| error.to_string())
 }
 
-/// Values for their names in braces; within JSON they stay the text that they are in.
-fn fill(template: &str, is_json: bool, notice: &Notice) -> String {
-    notice
+/// Replaces each `{name}` in `template` with its value. Values are escaped if the template is JSON.
+fn fill_template(template: &str, is_json: bool, notification: &Notification) -> String {
+    notification
         .values()
         .into_iter()
         .fold(template.to_owned(), |text, (name, value)| {
@@ -365,10 +389,10 @@ fn fill(template: &str, is_json: bool, notice: &Notice) -> String {
         })
 }
 
-fn send(mail: &config::Smtp, notice: &Notice) -> Result<(), String> {
+fn send_mail(mail: &config::Smtp, notification: &Notification) -> Result<(), String> {
     let mailbox = |text: &String| {
         text.parse()
-            .map_err(|error| format!("{text} is no address of mail: {error}"))
+            .map_err(|error| format!("invalid mail address {text}: {error}"))
     };
     let mut message = Message::builder()
         .from(mailbox(&mail.from)?)
@@ -376,16 +400,16 @@ fn send(mail: &config::Smtp, notice: &Notice) -> Result<(), String> {
     for to in &mail.to {
         message = message.to(mailbox(to)?);
     }
-    let [.., (_, title), (_, text)] = notice.values();
+    let [.., (_, title), (_, text)] = notification.values();
     let text = format!(
-        "{text}\n\n-- \n{} of the cluster {}; `understudy status` says more\n",
-        notice.node, notice.cluster
+        "{text}\n\n-- \nSent by {} in cluster {}. Run `understudy status` for details.\n",
+        notification.node, notification.cluster
     );
     let message = message
-        .subject(format!("[{}] {title}", notice.cluster))
+        .subject(format!("[{}] {title}", notification.cluster))
         .body(text)
         .map_err(|error| error.to_string())?;
-    // Never without TLS: `smtp` begins it by STARTTLS, `smtps` with the connection.
+    // TLS is mandatory: `smtp` uses STARTTLS, and `smtps` uses implicit TLS.
     let url = if mail.server.starts_with("smtp://") {
         format!("{}?tls=required", mail.server)
     } else {
@@ -393,7 +417,7 @@ fn send(mail: &config::Smtp, notice: &Notice) -> Result<(), String> {
     };
     let server = SmtpTransport::from_url(&url)
         .map_err(|error| error.to_string())?
-        .timeout(Some(limits::MAIL))
+        .timeout(Some(limits::MAIL_TIMEOUT))
         .build();
     server
         .send(&message)
@@ -405,34 +429,34 @@ fn send(mail: &config::Smtp, notice: &Notice) -> Result<(), String> {
 mod tests {
     use super::super::module::output::OutputLine;
     use super::*;
-    use crate::verdict::Level;
+    use crate::health::Level;
     use std::fs;
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
     use std::path::Path;
 
-    fn notice(what: &str) -> Notice {
-        let verdict = Verdict {
+    fn sample_notification(what: &str) -> Notification {
+        let health = HealthSummary {
             level: Level::Warning,
             code: "peer_silent".into(),
-            what: what.into(),
+            situation: what.into(),
             lost: String::new(),
-            todo: String::new(),
+            next_step: String::new(),
         };
-        Notice {
+        Notification {
             cluster: "demo".into(),
             node: "node1".into(),
             module: "db".into(),
-            news: Incident::Unprotected,
-            verdict,
+            incident: Incident::Unprotected,
+            health,
         }
     }
 
     fn log() -> (OutputSink, Arc<Mutex<Vec<String>>>) {
         let lines = Arc::new(Mutex::new(Vec::new()));
-        let kept = lines.clone();
+        let captured = lines.clone();
         (
-            Arc::new(move |line: OutputLine| kept.lock().push(line.text)),
+            Arc::new(move |line: OutputLine| captured.lock().push(line.text)),
             lines,
         )
     }
@@ -444,9 +468,9 @@ mod tests {
         (notifier, lines)
     }
 
-    fn wait_for(what: &str, holds: impl Fn() -> bool) {
+    fn wait_for(what: &str, condition: impl Fn() -> bool) {
         let end = Instant::now() + Duration::from_secs(60);
-        while !holds() {
+        while !condition() {
             assert!(Instant::now() < end, "{what} did not happen");
             thread::sleep(Duration::from_millis(5));
         }
@@ -463,8 +487,8 @@ mod tests {
         fs::read_to_string(path).unwrap_or_default().lines().count()
     }
 
-    /// One request, answered with this status.
-    fn answer(listener: &TcpListener, status: &str) -> String {
+    /// Serves one HTTP request with `status` and returns the request.
+    fn serve_request(listener: &TcpListener, status: &str) -> String {
         let (mut client, _): (TcpStream, _) = listener.accept().unwrap();
         let mut seen = String::new();
         while !seen.ends_with('}') {
@@ -482,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_gets_the_notice_both_ways() {
+    fn command_receives_notification_on_stdin_and_in_environment() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("told");
         let script = format!(
@@ -490,21 +514,21 @@ mod tests {
             path.display()
         );
         let (notifier, _) = notifier(&shell(script));
-        notifier.tell(&notice("node2 is silent."));
+        notifier.notify(&sample_notification("node2 is silent."));
         wait_for("the command", || lines_of(&path) == 2);
-        let told = fs::read_to_string(&path).unwrap();
-        let (json, words) = told.split_once('\n').unwrap();
+        let output = fs::read_to_string(&path).unwrap();
+        let (json, env_line) = output.split_once('\n').unwrap();
         let json: serde_json::Value = serde_json::from_str(json).unwrap();
         assert_eq!(
             (&json["schema"], &json["level"], &json["verdict"]["code"]),
             (&1.into(), &"warning".into(), &"peer_silent".into())
         );
         assert!(humantime::parse_rfc3339(json["time"].as_str().unwrap()).is_ok());
-        assert_eq!(words.trim(), "db unprotected node2 is silent.");
+        assert_eq!(env_line.trim(), "db unprotected node2 is silent.");
     }
 
     #[test]
-    fn what_cannot_be_kept_up_with_is_dropped_and_said() {
+    fn queue_overflow_drops_oldest_and_is_logged() {
         let temp = tempfile::tempdir().unwrap();
         let (path, go) = (temp.path().join("told"), temp.path().join("go"));
         let script = format!(
@@ -513,23 +537,26 @@ mod tests {
             go.display()
         );
         let (notifier, lines) = notifier(&shell(script));
-        notifier.tell(&notice("first"));
+        notifier.notify(&sample_notification("first"));
         wait_for("the first", || lines_of(&path) == 1);
-        (0..limits::NOTICES + 3).for_each(|number| notifier.tell(&notice(&number.to_string())));
+        (0..limits::NOTIFY_QUEUE_CAPACITY + 3)
+            .for_each(|number| notifier.notify(&sample_notification(&number.to_string())));
         fs::write(go, "").unwrap();
-        wait_for("the others", || lines_of(&path) == limits::NOTICES + 1);
-        let told = fs::read_to_string(&path).unwrap();
-        assert_eq!(told.lines().nth(1), Some("3"));
+        wait_for("the others", || {
+            lines_of(&path) == limits::NOTIFY_QUEUE_CAPACITY + 1
+        });
+        let output = fs::read_to_string(&path).unwrap();
+        assert_eq!(output.lines().nth(1), Some("3"));
         assert!(
             lines
                 .lock()
                 .iter()
-                .any(|line| line.starts_with("3 notices are dropped"))
+                .any(|line| line.starts_with("3 notifications were dropped"))
         );
     }
 
     #[test]
-    fn who_fails_is_tried_again_and_holds_up_no_other() {
+    fn failing_channel_is_retried_without_blocking_others() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("told");
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -539,10 +566,10 @@ mod tests {
             ..shell(format!("echo told > {}", path.display()))
         };
         let (notifier, lines) = notifier(&config);
-        notifier.tell(&notice("once"));
-        let first = answer(&listener, "503 Later");
+        notifier.notify(&sample_notification("once"));
+        let first = serve_request(&listener, "503 Later");
         wait_for("the command", || lines_of(&path) == 1);
-        assert_eq!(answer(&listener, "204 Fine"), first);
+        assert_eq!(serve_request(&listener, "204 Fine"), first);
         assert!(
             first.starts_with("POST /secret")
                 && first
@@ -551,37 +578,39 @@ mod tests {
         );
         let lines = lines.lock();
         assert!(
-            lines.len() == 1 && lines[0].contains("tried again") && !lines[0].contains("secret"),
+            lines.len() == 1
+                && lines[0].contains("will be retried")
+                && !lines[0].contains("secret"),
             "{lines:?}"
         );
     }
 
     #[test]
-    fn what_a_webhook_gets_can_be_said() {
-        let notice = notice("it said \"no\" to {node}");
-        let json: serde_json::Value = serde_json::from_str(&fill(
+    fn webhook_template_is_filled_and_escaped() {
+        let notification = sample_notification("it said \"no\" to {node}");
+        let json: serde_json::Value = serde_json::from_str(&fill_template(
             r#"{"text": "{title}: {text}", "do": "{action}"}"#,
             true,
-            &notice,
+            &notification,
         ))
         .unwrap();
         assert_eq!(
             json["text"],
-            "db runs, but no other node could take over: it said \"no\" to {node}"
+            "db is running, but no other node can take over: it said \"no\" to {node}"
         );
         assert_eq!(json["do"], "trigger");
         assert_eq!(
-            fill("{module}: {text}", false, &notice),
+            fill_template("{module}: {text}", false, &notification),
             "db: it said \"no\" to {node}"
         );
     }
 
     #[test]
-    fn without_anybody_to_tell_nothing_waits() {
+    fn notify_without_channels_does_nothing() {
         let (notifier, _) = notifier(&shell("true".into()));
         assert!(notifier.is_configured());
         notifier.configure(&config::Notify::default()).unwrap();
         assert!(!notifier.is_configured());
-        notifier.tell(&notice("nobody hears it"));
+        notifier.notify(&sample_notification("nobody hears it"));
     }
 }

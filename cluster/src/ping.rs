@@ -1,4 +1,4 @@
-//! One echo request, IPv4 and IPv6: whether an address answers. For the tiebreaker and for checks.
+//! A single ICMP echo request over IPv4 or IPv6, used by the tiebreaker and by checks.
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::io::{self, ErrorKind, Read};
@@ -6,38 +6,39 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Header of an echo, before its content.
+/// The size of the ICMP echo header in bytes.
 const HEADER: usize = 8;
 
-/// Sends one echo request and waits for its answer at most `timeout`. `false`: no answer, also when no way leads there.
+/// Sends one echo request and waits up to `timeout` for the reply. Returns false if none arrives or
+/// there is no route.
 ///
 /// # Errors
-/// This process may not send echo requests (it wants root or CAP_NET_RAW).
+/// Fails if this process may not send echo requests, which needs root or `CAP_NET_RAW`.
 pub fn ping(address: IpAddr, timeout: Duration) -> io::Result<bool> {
-    let socket = open(address)?;
-    Ok(echo(&socket, address, timeout).unwrap_or(false))
+    let socket = open_socket(address)?;
+    Ok(send_echo(&socket, address, timeout).unwrap_or(false))
 }
 
-/// Sends one echo request; whether its answer came within `patience`.
+/// Sends one echo request on `socket`. Returns true if the reply arrives within `timeout`.
 ///
 /// # Errors
-/// No way leads there.
-pub fn echo(socket: &Socket, address: IpAddr, patience: Duration) -> io::Result<bool> {
-    let end = Instant::now() + patience;
+/// Fails if there is no route to `address`.
+pub fn send_echo(socket: &Socket, address: IpAddr, timeout: Duration) -> io::Result<bool> {
+    let deadline = Instant::now() + timeout;
     let token = *Uuid::new_v4().as_bytes();
-    // Only what this address sends is received: answers of others are left to others.
+    // Connecting restricts the socket to packets from this address.
     socket.connect(&SockAddr::from(SocketAddr::new(address, 0)))?;
-    socket.send(&request(address, &token))?;
+    socket.send(&echo_request(address, &token))?;
     let mut buffer = [0; 2048];
     loop {
-        let left = end.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Ok(false);
         }
-        socket.set_read_timeout(Some(left))?;
+        socket.set_read_timeout(Some(remaining))?;
         let mut from = socket;
         match from.read(&mut buffer) {
-            Ok(length) if answers(address, &buffer[..length], &token) => return Ok(true),
+            Ok(length) if is_echo_reply(address, &buffer[..length], &token) => return Ok(true),
             Ok(_) => {}
             Err(error)
                 if matches!(
@@ -49,11 +50,11 @@ pub fn echo(socket: &Socket, address: IpAddr, patience: Duration) -> io::Result<
     }
 }
 
-/// A socket of the kind that this process may have.
+/// Opens a raw ICMP socket, or an unprivileged datagram socket if raw sockets are not permitted.
 ///
 /// # Errors
-/// It may have none.
-pub fn open(address: IpAddr) -> io::Result<Socket> {
+/// Fails if neither kind is permitted.
+pub fn open_socket(address: IpAddr) -> io::Result<Socket> {
     let (domain, protocol) = match address {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
         IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
@@ -66,11 +67,11 @@ pub fn open(address: IpAddr) -> io::Result<Socket> {
     }
 }
 
-fn request(address: IpAddr, token: &[u8; 16]) -> Vec<u8> {
+fn echo_request(address: IpAddr, token: &[u8; 16]) -> Vec<u8> {
     let kind = if address.is_ipv4() { 8 } else { 128 };
     let mut bytes = vec![kind, 0, 0, 0, token[0], token[1], 0, 1];
     bytes.extend_from_slice(token);
-    // Of ICMPv6 the kernel fills it in: it covers addresses as well.
+    // The kernel computes the ICMPv6 checksum, which also covers the addresses.
     if address.is_ipv4() {
         let sum = checksum(&bytes).to_be_bytes();
         bytes[2..4].copy_from_slice(&sum);
@@ -92,9 +93,10 @@ fn checksum(bytes: &[u8]) -> u16 {
     !(sum as u16)
 }
 
-/// Whether this is the echo of `token`. A raw IPv4 socket delivers the IP header too.
+/// Returns true if `bytes` is the echo reply that carries `token`. A raw IPv4 socket also delivers
+/// the IP header.
 #[doc(hidden)] // Public only for the fuzz targets.
-pub fn answers(address: IpAddr, bytes: &[u8], token: &[u8; 16]) -> bool {
+pub fn is_echo_reply(address: IpAddr, bytes: &[u8], token: &[u8; 16]) -> bool {
     let echo = match (address, bytes.first()) {
         (IpAddr::V4(_), Some(first)) if first >> 4 == 4 => bytes
             .get(usize::from(first & 0x0f) * 4..)
@@ -113,7 +115,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn loopback_answers_and_a_reserved_address_does_not() {
+    fn loopback_replies_and_reserved_address_does_not() {
         testbed::require_root();
         assert!(ping("127.0.0.1".parse().unwrap(), Duration::from_secs(60)).unwrap());
         assert!(!ping("240.0.0.1".parse().unwrap(), Duration::from_millis(50)).unwrap());
@@ -124,56 +126,59 @@ mod tests {
     }
 
     #[test]
-    fn only_the_echo_of_this_question_counts() {
+    fn only_a_reply_with_the_token_matches() {
         let (v4, token) = (IpAddr::from([127, 0, 0, 1]), [7; 16]);
-        let mut echo = request(v4, &token);
+        let mut echo = echo_request(v4, &token);
         assert_eq!(
             checksum(&echo),
             0,
-            "a packet with its checksum sums up to nothing"
+            "a packet that includes its checksum must sum to zero"
         );
-        assert!(!answers(v4, &echo, &token), "a request is no answer");
+        assert!(
+            !is_echo_reply(v4, &echo, &token),
+            "a request is not a reply"
+        );
         echo[0] = 0;
-        assert!(answers(v4, &echo, &token));
-        assert!(!answers(v4, &echo, &[8; 16]));
+        assert!(is_echo_reply(v4, &echo, &token));
+        assert!(!is_echo_reply(v4, &echo, &[8; 16]));
         let raw = [&[0x45; 1][..], &[0; 19], &echo].concat();
-        assert!(answers(v4, &raw, &token));
+        assert!(is_echo_reply(v4, &raw, &token));
     }
 
     #[test]
-    fn checksums() {
-        // The example of RFC 1071.
+    fn checksum_matches_rfc_1071() {
+        // The example from RFC 1071.
         assert_eq!(
             checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]),
             !0xddf2
         );
     }
 
-    /// Cut anywhere it is no answer; of IPv6 it has another number.
+    /// A truncated reply is rejected at any length. IPv6 uses a different type number.
     #[test]
-    fn only_whole_answers_count() {
+    fn truncated_or_malformed_replies_are_rejected() {
         let (v4, v6, token) = (
             IpAddr::from([127, 0, 0, 1]),
             IpAddr::from(std::net::Ipv6Addr::LOCALHOST),
             [9; 16],
         );
-        let mut echo = request(v4, &token);
+        let mut echo = echo_request(v4, &token);
         echo[0] = 0;
         let wrapped = [&[0x45; 20][..], &echo].concat();
-        assert!(answers(v4, &wrapped, &token));
+        assert!(is_echo_reply(v4, &wrapped, &token));
         for length in 0..wrapped.len() {
-            assert!(!answers(v4, &wrapped[..length], &token));
+            assert!(!is_echo_reply(v4, &wrapped[..length], &token));
         }
         echo[0] = 129;
-        assert!(answers(v6, &echo, &token));
+        assert!(is_echo_reply(v6, &echo, &token));
         echo[1] = 1;
-        assert!(!answers(v6, &echo, &token));
+        assert!(!is_echo_reply(v6, &echo, &token));
     }
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
-            let _ = answers(IpAddr::from([127, 0, 0, 1]), &bytes, &[1; 16]);
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let _ = is_echo_reply(IpAddr::from([127, 0, 0, 1]), &bytes, &[1; 16]);
             let _ = checksum(&bytes);
         }
     }

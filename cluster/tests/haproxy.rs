@@ -1,13 +1,14 @@
-//! A real HAProxy in front of two servers on two subnets, each in a network namespace of its own: its health checks ask the
-//! daemon's HTTP server there, and traffic follows what that says. Needs root, `ip`, `unshare` and HAProxy (`tests/setup`).
+//! Runs a real HAProxy in front of two servers on two subnets, each in its own network namespace.
+//! HAProxy's health checks query the daemon's HTTP server, and traffic must follow the results.
+//! Requires root, `ip`, `unshare` and HAProxy (`tests/setup`).
 
 #![expect(
     clippy::unwrap_used,
-    reason = "a test: clippy knows only functions marked as tests"
+    reason = "test helpers: clippy exempts only functions marked as tests"
 )]
 
-use cluster::daemon::http::metrics::Figures;
-use cluster::daemon::http::{AnswerSource, Doors, HttpServer, serve};
+use cluster::daemon::http::metrics::Metrics;
+use cluster::daemon::http::{ConnectionSlots, HttpServer, ResponseSource, serve};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -20,16 +21,16 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 use testbed::net::Namespace;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const HEALTH: u16 = 7480;
-const SERVICE: u16 = 8080;
+const TIMEOUT: Duration = Duration::from_secs(60);
+const HEALTH_PORT: u16 = 7480;
+const SERVICE_PORT: u16 = 8080;
 
-/// What a node says of its module `web`.
+/// The health that a node reports for its module `web`.
 #[derive(Default)]
-struct Said(AtomicBool);
+struct FakeHealth(AtomicBool);
 
-impl AnswerSource for Said {
-    fn serves(&self, module: &str) -> bool {
+impl ResponseSource for FakeHealth {
+    fn is_serving(&self, module: &str) -> bool {
         module == "web" && self.0.load(SeqCst)
     }
 
@@ -37,45 +38,53 @@ impl AnswerSource for Said {
         Ok(json!({ "schema": 1 }))
     }
 
-    fn figures(&self) -> Figures {
-        Figures::default()
+    fn collect_metrics(&self) -> Metrics {
+        Metrics::default()
     }
 }
 
-/// A node: the daemon's HTTP server, and an application that answers with the node's name. It answers whatever the health
-/// is, so that only the balancer keeps clients away.
+/// A node: the daemon's HTTP server, and an application that responds with the node's name. The
+/// application responds regardless of the health, so only the load balancer keeps clients away.
 struct Server {
-    said: Arc<Said>,
+    health_source: Arc<FakeHealth>,
     _http: HttpServer,
-    _space: Namespace,
+    _namespace: Namespace,
 }
 
 impl Server {
-    fn new(space: Namespace, name: &'static str, ip: &str) -> Server {
+    fn new(namespace: Namespace, name: &'static str, ip: &str) -> Server {
         let bind = |port: u16| TcpListener::bind((ip, port)).unwrap();
-        let (health, service) = space.inside(|| (bind(HEALTH), bind(SERVICE))).unwrap();
-        let said = Arc::new(Said::default());
-        let http = serve(vec![health], None, said.clone(), &Doors::default()).unwrap();
+        let (health, service) = namespace
+            .inside(|| (bind(HEALTH_PORT), bind(SERVICE_PORT)))
+            .unwrap();
+        let health_source = Arc::new(FakeHealth::default());
+        let http = serve(
+            vec![health],
+            None,
+            health_source.clone(),
+            &ConnectionSlots::default(),
+        )
+        .unwrap();
         std::thread::spawn(move || {
             for client in service.incoming().flatten() {
-                // A client that has gone is none of this test's business.
-                let _ = answer(client, name);
+                // A client that has disconnected is irrelevant to this test.
+                let _ = respond(client, name);
             }
         });
         Server {
-            said,
+            health_source,
             _http: http,
-            _space: space,
+            _namespace: namespace,
         }
     }
 
-    fn serves(&self, serves: bool) {
-        self.said.0.store(serves, SeqCst);
+    fn set_serving(&self, serving: bool) {
+        self.health_source.0.store(serving, SeqCst);
     }
 }
 
-fn answer(mut client: TcpStream, name: &str) -> std::io::Result<()> {
-    client.set_read_timeout(Some(PATIENCE))?;
+fn respond(mut client: TcpStream, name: &str) -> std::io::Result<()> {
+    client.set_read_timeout(Some(TIMEOUT))?;
     let mut head = Vec::new();
     let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") && client.read(&mut byte)? == 1 {
@@ -91,14 +100,14 @@ fn answer(mut client: TcpStream, name: &str) -> std::io::Result<()> {
 fn configuration(method: &str, pid: &str) -> String {
     format!(
         "global\n  pidfile {pid}\ndefaults\n  mode http\n  timeout connect 5s\n  timeout client 30s\n  timeout server 30s\n\
-         frontend in\n  bind 10.94.0.1:{SERVICE}\n  default_backend web\n\
+         frontend in\n  bind 10.94.0.1:{SERVICE_PORT}\n  default_backend web\n\
          backend web\n  balance roundrobin\n  option httpchk\n  http-check send meth {method} uri /health/web\n  \
-         http-check expect status 200\n  default-server check port {HEALTH} inter 100ms fall 1 rise 1\n  \
-         server a 10.94.1.2:{SERVICE}\n  server b 10.94.2.2:{SERVICE}\n"
+         http-check expect status 200\n  default-server check port {HEALTH_PORT} inter 100ms fall 1 rise 1\n  \
+         server a 10.94.1.2:{SERVICE_PORT}\n  server b 10.94.2.2:{SERVICE_PORT}\n"
     )
 }
 
-/// The balancer, until it is dropped.
+/// The HAProxy process. It is killed on drop.
 struct Balancer(Child);
 
 impl Drop for Balancer {
@@ -108,38 +117,47 @@ impl Drop for Balancer {
     }
 }
 
-/// What a client is answered: a node's name; none: nobody serves, or the balancer is not there yet.
-fn ask(client: &Namespace) -> Option<String> {
-    let answer = client.inside(|| {
-        let mut server = TcpStream::connect(SocketAddr::from(([10, 94, 0, 1], SERVICE))).ok()?;
-        server.set_read_timeout(Some(PATIENCE)).ok()?;
+/// Sends one request and returns the name of the node that responded, or `None` if no node is
+/// serving or the load balancer is not up yet.
+fn send_request(client: &Namespace) -> Option<String> {
+    let response = client.inside(|| {
+        let mut server =
+            TcpStream::connect(SocketAddr::from(([10, 94, 0, 1], SERVICE_PORT))).ok()?;
+        server.set_read_timeout(Some(TIMEOUT)).ok()?;
         server.write_all(b"GET / HTTP/1.0\r\n\r\n").ok()?;
         let mut text = String::new();
         server.read_to_string(&mut text).ok()?;
         let (head, body) = text.split_once("\r\n\r\n")?;
         head.contains(" 200 ").then(|| body.to_owned())
     });
-    answer.unwrap()
+    response.unwrap()
 }
 
-/// Asks until the last ten answers were given by exactly these nodes: what the checks last saw has taken hold.
-fn follows(client: &Namespace, wanted: &[&str]) {
-    let began = Instant::now();
-    let wanted: BTreeSet<Option<String>> = if wanted.is_empty() {
+/// Sends batches of ten requests until one is served by exactly these nodes, which shows that the
+/// latest health checks have taken effect.
+fn wait_until_served_by(client: &Namespace, expected: &[&str]) {
+    let started_at = Instant::now();
+    let expected: BTreeSet<Option<String>> = if expected.is_empty() {
         [None].into()
     } else {
-        wanted.iter().map(|name| Some((*name).to_owned())).collect()
+        expected
+            .iter()
+            .map(|name| Some((*name).to_owned()))
+            .collect()
     };
     loop {
-        let seen: BTreeSet<Option<String>> = (0..10).map(|_| ask(client)).collect();
-        if seen == wanted {
+        let seen: BTreeSet<Option<String>> = (0..10).map(|_| send_request(client)).collect();
+        if seen == expected {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{seen:?} instead of {wanted:?}");
+        assert!(
+            started_at.elapsed() < TIMEOUT,
+            "served by {seen:?}, expected {expected:?}"
+        );
     }
 }
 
-fn traffic_follows(method: &str) {
+fn assert_traffic_follows_health(method: &str) {
     testbed::require_root();
     let program = "/usr/sbin/haproxy";
     assert!(
@@ -163,7 +181,7 @@ fn traffic_follows(method: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (file, pid) = (dir.path().join("haproxy.cfg"), dir.path().join("pid"));
     fs::write(&file, configuration(method, pid.to_str().unwrap())).unwrap();
-    // In the foreground, and one process: it ends with this one's kill.
+    // Run in the foreground as a single process, so that killing the child stops it.
     let log = File::create(dir.path().join("log")).unwrap();
     let _balancer = middle
         .inside(|| {
@@ -177,32 +195,32 @@ fn traffic_follows(method: &str) {
             )
         })
         .unwrap();
-    a.serves(true);
-    follows(&client, &["a"]);
-    // A mirror changes sides.
-    a.serves(false);
-    follows(&client, &[]);
-    b.serves(true);
-    follows(&client, &["b"]);
-    // A farm: everybody gets a part, but who is drained.
-    a.serves(true);
-    follows(&client, &["a", "b"]);
-    b.serves(false);
-    follows(&client, &["a"]);
+    a.set_serving(true);
+    wait_until_served_by(&client, &["a"]);
+    // A mirror fails over.
+    a.set_serving(false);
+    wait_until_served_by(&client, &[]);
+    b.set_serving(true);
+    wait_until_served_by(&client, &["b"]);
+    // In a farm, every node that is not drained gets a share.
+    a.set_serving(true);
+    wait_until_served_by(&client, &["a", "b"]);
+    b.set_serving(false);
+    wait_until_served_by(&client, &["a"]);
 }
 
 #[test]
-fn traffic_follows_the_health_answer_by_get() {
-    traffic_follows("GET");
+fn traffic_follows_health_check_with_get() {
+    assert_traffic_follows_health("GET");
 }
 
 #[test]
-fn traffic_follows_the_health_answer_by_head() {
-    traffic_follows("HEAD");
+fn traffic_follows_health_check_with_head() {
+    assert_traffic_follows_health("HEAD");
 }
 
-/// What `option httpchk /health/web` sends.
+/// `option httpchk /health/web` sends OPTIONS by default.
 #[test]
-fn traffic_follows_the_health_answer_by_options() {
-    traffic_follows("OPTIONS");
+fn traffic_follows_health_check_with_options() {
+    assert_traffic_follows_health("OPTIONS");
 }

@@ -1,79 +1,91 @@
-//! Who may go on without the other: asked by the engine itself before it acknowledges anything alone.
+//! Decides whether a primary may continue without its secondary.
+//!
+//! The engine consults the arbiter directly, before it acknowledges any write in degraded mode.
 
 use crate::identity::Identity;
 use crate::report::Cause;
 use uuid::Uuid;
 
-/// The answer.
+/// The arbiter's response to a request to continue degraded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LeadDecision {
-    /// Go on; the other node cannot be promoted with what it has.
+pub enum ArbiterDecision {
+    /// This node may continue. The peer can no longer be promoted with its current data.
     Granted {
-        /// Generations that were claimed and given up for this one.
+        /// Generations that were claimed and then abandoned in favour of this one.
         superseded: Vec<Uuid>,
     },
-    /// Go on as this generation, which the replica that this one keeps pace with has begun.
+    /// This node continues in a generation that the module's leading replica (another of its
+    /// directories) has already started.
     Joined {
-        /// Which.
+        /// The generation to join.
         generation: Uuid,
-        /// What lies between, newest first.
+        /// The generations between the local one and `generation`, newest first.
         superseded: Vec<Uuid>,
     },
-    /// Nobody has given this node the right: stop serving.
+    /// The request was not granted, so this node must stop serving.
     Refused {
-        /// What follows from it.
+        /// The machine-readable cause, which determines how the cluster reacts.
         cause: Cause,
-        /// In the operator's words.
+        /// The explanation for the operator.
         reason: String,
     },
 }
 
-/// Decides between two nodes that have lost each other. Blocking; the caller holds acknowledgements meanwhile.
+/// Arbitrates between two nodes that have lost contact.
+///
+/// Calls block. The caller suspends acknowledgements until they return.
 pub trait Arbiter: Send + Sync + std::fmt::Debug {
-    /// Whether anybody is asked. If not, no intent has to be on disk before.
-    fn asks(&self) -> bool {
+    /// Returns true if another party must consent. Otherwise no intent has to be recorded first.
+    fn requires_consent(&self) -> bool {
         true
     }
 
-    /// Whether this replica asks for a generation of its own: then the intent is on disk before.
-    fn intends(&self) -> bool {
-        self.asks()
+    /// Returns true if this replica requests its own generation. The intent must then be durable
+    /// before the request.
+    fn requires_intent(&self) -> bool {
+        self.requires_consent()
     }
 
-    /// Whether the replica that this one keeps pace with has gone on from the generation that `identity` is at.
-    fn has_moved(&self, _identity: &Identity) -> bool {
+    /// Returns true if the module's leading replica has moved past the generation of `identity`.
+    fn has_leader_advanced(&self, _identity: &Identity) -> bool {
         false
     }
 
-    /// This node, a primary with `identity`, wants to go on as `next` without its secondary. The intent is on disk. Ends early
-    /// when `ending` says so: then the answer does not matter. `silent`: this node has measured that the secondary is silent, just
-    /// now; otherwise it may have been lost long ago, as for one that did not run itself.
-    fn go_on_alone(
+    /// Requests permission for the primary with `identity` to continue degraded in generation
+    /// `next`.
+    ///
+    /// The intent is already durable. The call returns early once `is_cancelled` returns true, and
+    /// the result is then irrelevant.
+    ///
+    /// `silent` is true if this node has just measured that the secondary is silent. Otherwise the
+    /// secondary may have been lost long ago, for example while this process was paused.
+    fn request_degraded_mode(
         &self,
         identity: &Identity,
         next: Uuid,
         silent: bool,
-        ending: &dyn Fn() -> bool,
-    ) -> LeadDecision;
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> ArbiterDecision;
 }
 
-/// A pair without a cluster: nobody promotes the secondary but an operator, so the primary may go on.
+/// The arbiter of a pair without a cluster. Only an operator can promote the secondary, so the
+/// primary may always continue.
 #[derive(Debug, Default)]
 pub struct AlwaysConsents;
 
 impl Arbiter for AlwaysConsents {
-    fn asks(&self) -> bool {
+    fn requires_consent(&self) -> bool {
         false
     }
 
-    fn go_on_alone(
+    fn request_degraded_mode(
         &self,
         _identity: &Identity,
         _next: Uuid,
         _silent: bool,
-        _ending: &dyn Fn() -> bool,
-    ) -> LeadDecision {
-        LeadDecision::Granted {
+        _is_cancelled: &dyn Fn() -> bool,
+    ) -> ArbiterDecision {
+        ArbiterDecision::Granted {
             superseded: Vec::new(),
         }
     }

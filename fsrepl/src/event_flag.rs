@@ -1,33 +1,34 @@
-//! Waits that an event ends: what has nothing to do sleeps long, and wakes at once when there is something.
+//! A manual-reset event, which lets an idle thread sleep for long periods and still wake
+//! immediately.
 
 use parking_lot::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-/// Rings once, and is heard by whoever waits or comes later, until it is muted.
+/// A flag that releases all current and future waiters once it is set, until it is cleared.
 #[derive(Debug, Default)]
 pub struct EventFlag {
-    rung: Mutex<bool>,
-    heard: Condvar,
+    is_set: Mutex<bool>,
+    changed: Condvar,
 }
 
 impl EventFlag {
-    /// Wakes everybody who waits.
-    pub fn ring(&self) {
-        *self.rung.lock() = true;
-        self.heard.notify_all();
+    /// Sets the flag and wakes all waiters.
+    pub fn set(&self) {
+        *self.is_set.lock() = true;
+        self.changed.notify_all();
     }
 
-    /// It rings no more.
-    pub fn mute(&self) {
-        *self.rung.lock() = false;
+    /// Clears the flag.
+    pub fn clear(&self) {
+        *self.is_set.lock() = false;
     }
 
-    /// Waits until it rings, at most `patience`; whether it does.
-    pub fn wait(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
-        let mut rung = self.rung.lock();
-        while !*rung && !self.heard.wait_until(&mut rung, until).timed_out() {}
-        *rung
+    /// Blocks until the flag is set or `timeout` expires. Returns true if the flag is set.
+    pub fn wait(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        let mut is_set = self.is_set.lock();
+        while !*is_set && !self.changed.wait_until(&mut is_set, deadline).timed_out() {}
+        *is_set
     }
 }
 
@@ -39,13 +40,13 @@ mod tests {
     const LONG: Duration = Duration::from_secs(600);
 
     #[test]
-    fn who_waits_is_woken_and_who_comes_later_does_not_wait() {
+    fn set_releases_current_and_future_waiters() {
         let event_flag = Arc::new(EventFlag::default());
         let waiting = event_flag.clone();
         let thread = std::thread::spawn(move || waiting.wait(LONG));
-        event_flag.ring();
+        event_flag.set();
         assert!(thread.join().unwrap() && event_flag.wait(LONG));
-        event_flag.mute();
+        event_flag.clear();
         assert!(!event_flag.wait(Duration::ZERO));
     }
 }

@@ -1,5 +1,6 @@
-//! Faults that tests ask for through the environment, in debug builds only. None of them can lose data; each
-//! is announced once.
+//! Fault injection for tests, controlled by environment variables and active only in debug builds.
+//!
+//! None of the faults can lose data. Each is announced once in the log.
 
 use rustix::io::Errno;
 use std::io::Write;
@@ -10,32 +11,41 @@ use std::sync::atomic::{
 };
 use std::time::Duration;
 
-/// `UNDERSTUDY_TEST_FAIL=NAME:COUNT`: the process dies, as by `kill -9`, when it comes to the point of this name for
-/// the COUNTth time. `UNDERSTUDY_TEST_PANIC=NAME:COUNT`: the thread panics there. `UNDERSTUDY_TEST_HANG=NAME:COUNT`: it stands still,
-/// as in a call to a disk that does not answer.
+/// Marks a named fault point. The fault triggers when point NAME is reached for the COUNTth time.
+///
+/// - `UNDERSTUDY_TEST_FAIL=NAME:COUNT` aborts the process, like `kill -9`.
+/// - `UNDERSTUDY_TEST_PANIC=NAME:COUNT` panics the thread.
+/// - `UNDERSTUDY_TEST_HANG=NAME:COUNT` blocks the thread, like a call to an unresponsive disk.
 pub fn point(name: &str) {
     if !cfg!(debug_assertions) {
         return;
     }
-    static ASKED: OnceLock<Option<(String, AtomicU64, &str)>> = OnceLock::new();
-    let asked = ASKED.get_or_init(|| {
-        let ways = [
+    static ARMED: OnceLock<Option<(String, AtomicU64, &str)>> = OnceLock::new();
+    let armed = ARMED.get_or_init(|| {
+        let variables = [
             "UNDERSTUDY_TEST_PANIC",
             "UNDERSTUDY_TEST_HANG",
             "UNDERSTUDY_TEST_FAIL",
         ];
-        let (way, text) = ways.into_iter().find_map(|way| Some((way, asked(way)?)))?;
+        let (variable, text) = variables
+            .into_iter()
+            .find_map(|variable| Some((variable, test_variable(variable)?)))?;
         let (name, count) = text.split_once(':')?;
-        tracing::warn!(way, name, count, "a test lets something end at a point");
-        Some((name.to_owned(), AtomicU64::new(count.parse().ok()?), way))
+        tracing::warn!(variable, name, count, "fault injection: fault point armed");
+        Some((
+            name.to_owned(),
+            AtomicU64::new(count.parse().ok()?),
+            variable,
+        ))
     });
-    let Some((_, left, way)) = asked.as_ref().filter(|(wanted, ..)| wanted == name) else {
+    let Some((_, remaining, variable)) = armed.as_ref().filter(|(wanted, ..)| wanted == name)
+    else {
         return;
     };
-    if left.fetch_sub(1, SeqCst) == 1 {
-        tracing::warn!(way, name, "a test lets something end here");
-        match *way {
-            "UNDERSTUDY_TEST_PANIC" => panic!("a test wants a panic here"),
+    if remaining.fetch_sub(1, SeqCst) == 1 {
+        tracing::warn!(variable, name, "fault injection: fault point triggered");
+        match *variable {
+            "UNDERSTUDY_TEST_PANIC" => panic!("fault injection: injected panic"),
             "UNDERSTUDY_TEST_HANG" => std::thread::sleep(Duration::from_secs(3600)),
             _ => std::process::abort(),
         }
@@ -58,7 +68,7 @@ pub fn step(name: &str) -> Result<(), Errno> {
     }
     static SETTING: OnceLock<Option<String>> = OnceLock::new();
     static SEEN: AtomicU64 = AtomicU64::new(0);
-    let Some(setting) = SETTING.get_or_init(|| asked("UNDERSTUDY_TEST_STEP")) else {
+    let Some(setting) = SETTING.get_or_init(|| test_variable("UNDERSTUDY_TEST_STEP")) else {
         return Ok(());
     };
     // Not `tracing`: short-lived commands have no subscriber.
@@ -78,46 +88,49 @@ pub fn step(name: &str) -> Result<(), Errno> {
     }
 }
 
-/// `UNDERSTUDY_TEST_CHECKPOINT=300ms`: checkpoints are this far apart.
-pub fn checkpoint_every() -> Duration {
-    static EVERY: OnceLock<Duration> = OnceLock::new();
-    *EVERY.get_or_init(|| {
-        let every = asked("UNDERSTUDY_TEST_CHECKPOINT")
+/// Returns the checkpoint interval. `UNDERSTUDY_TEST_CHECKPOINT=300ms` overrides it.
+pub fn checkpoint_interval() -> Duration {
+    static INTERVAL: OnceLock<Duration> = OnceLock::new();
+    *INTERVAL.get_or_init(|| {
+        let interval = test_variable("UNDERSTUDY_TEST_CHECKPOINT")
             .and_then(|text| humantime::parse_duration(&text).ok());
-        if let Some(every) = every {
-            tracing::warn!(?every, "a test sets the time between checkpoints");
+        if let Some(interval) = interval {
+            tracing::warn!(?interval, "fault injection: checkpoint interval overridden");
         }
-        every.unwrap_or(crate::limits::CHECKPOINT_EVERY)
+        interval.unwrap_or(crate::limits::CHECKPOINT_INTERVAL)
     })
 }
 
-/// `UNDERSTUDY_TEST_HANDSHAKE=30s`: a handshake may take this long.
+/// Returns the handshake timeout. `UNDERSTUDY_TEST_HANDSHAKE=30s` overrides it.
 pub fn handshake_timeout() -> Duration {
     static TIMEOUT: OnceLock<Duration> = OnceLock::new();
     *TIMEOUT.get_or_init(|| {
-        let timeout = asked("UNDERSTUDY_TEST_HANDSHAKE")
+        let timeout = test_variable("UNDERSTUDY_TEST_HANDSHAKE")
             .and_then(|text| humantime::parse_duration(&text).ok());
         if let Some(timeout) = timeout {
-            tracing::warn!(?timeout, "a test sets the time for a handshake");
+            tracing::warn!(?timeout, "fault injection: handshake timeout overridden");
         }
         timeout.unwrap_or(crate::limits::HANDSHAKE_TIMEOUT)
     })
 }
 
-/// `UNDERSTUDY_TEST_FSYNC_DELAY=5s` (or `20ms`): every flush that the primary waits for takes this much longer; `1h:2`: after the first two.
-pub fn slow_flush() {
+/// Delays a flush that the primary waits for, if `UNDERSTUDY_TEST_FSYNC_DELAY` is set.
+///
+/// The value is a duration such as `5s` or `20ms`. With `1h:2`, the first two flushes are not
+/// delayed.
+pub fn delay_flush() {
     static DELAY: OnceLock<(Duration, u32)> = OnceLock::new();
     static FLUSHES: AtomicU32 = AtomicU32::new(0);
-    let (delay, quick) = *DELAY.get_or_init(|| {
-        let text = asked("UNDERSTUDY_TEST_FSYNC_DELAY").unwrap_or_default();
-        let (delay, quick) = text.split_once(':').unwrap_or((&text, "0"));
+    let (delay, undelayed) = *DELAY.get_or_init(|| {
+        let text = test_variable("UNDERSTUDY_TEST_FSYNC_DELAY").unwrap_or_default();
+        let (delay, undelayed) = text.split_once(':').unwrap_or((&text, "0"));
         let delay = humantime::parse_duration(delay).unwrap_or_default();
         if !delay.is_zero() {
-            tracing::warn!(?delay, "a test makes every flush slower");
+            tracing::warn!(?delay, "fault injection: every flush is delayed");
         }
-        (delay, quick.parse().unwrap_or(0))
+        (delay, undelayed.parse().unwrap_or(0))
     });
-    if !delay.is_zero() && FLUSHES.fetch_add(1, Relaxed) >= quick {
+    if !delay.is_zero() && FLUSHES.fetch_add(1, Relaxed) >= undelayed {
         std::thread::sleep(delay);
     }
 }
@@ -125,34 +138,32 @@ pub fn slow_flush() {
 /// `UNDERSTUDY_TEST_SCAN_DELAY=3s`: the scan for out-of-band modifications starts this much later,
 /// as if it had to walk a large tree first.
 pub fn delay_scan() {
-    let delay = asked("UNDERSTUDY_TEST_SCAN_DELAY");
+    let delay = test_variable("UNDERSTUDY_TEST_SCAN_DELAY");
     if let Some(delay) = delay.and_then(|text| humantime::parse_duration(&text).ok()) {
         tracing::warn!(?delay, "a test delays the scan");
         std::thread::sleep(delay);
     }
 }
 
-/// `UNDERSTUDY_TEST_PROTOCOL_VERSION=N`: this node says that it speaks this protocol version and no other.
+/// Returns the only protocol version to advertise, if `UNDERSTUDY_TEST_PROTOCOL_VERSION=N` is set.
 pub fn protocol_version() -> Option<u16> {
     static VERSION: OnceLock<Option<u16>> = OnceLock::new();
     *VERSION.get_or_init(|| {
-        let version = asked("UNDERSTUDY_TEST_PROTOCOL_VERSION").and_then(|text| text.parse().ok());
+        let version =
+            test_variable("UNDERSTUDY_TEST_PROTOCOL_VERSION").and_then(|text| text.parse().ok());
         if let Some(version) = version {
-            tracing::warn!(
-                version,
-                "a test makes this node claim another protocol version"
-            );
+            tracing::warn!(version, "fault injection: protocol version overridden");
         }
         version
     })
 }
 
-/// `UNDERSTUDY_TEST_BOOT_ID=TEXT`: this node believes that it runs in another boot.
+/// Returns the boot ID from `UNDERSTUDY_TEST_BOOT_ID=TEXT`, which simulates a reboot.
 pub fn boot_id() -> Option<String> {
-    asked("UNDERSTUDY_TEST_BOOT_ID")
+    test_variable("UNDERSTUDY_TEST_BOOT_ID")
 }
 
-fn asked(variable: &str) -> Option<String> {
+fn test_variable(variable: &str) -> Option<String> {
     if cfg!(debug_assertions) {
         std::env::var(variable).ok()
     } else {

@@ -1,27 +1,31 @@
-//! The identifiers that travel: what an object, an operation and a history are called on both nodes.
+//! Identifiers and timestamps that both nodes share.
 
-use crate::limits::OBJECT_IDS;
+use crate::limits::MAX_OBJECT_ID;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// An object (file, directory, link, device …) of a replica: monotonic, never reused within one run of the
-/// primary, the same on both nodes, and also the FUSE node id and `st_ino` that applications see.
+/// Identifies an object (file, directory, symlink, device, ...) of a replica.
+///
+/// IDs increase monotonically, are never reused within one run of the primary, and are equal on
+/// both nodes. An ID is also the FUSE node ID and the `st_ino` that applications see.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u64", into = "u64")]
 pub struct ObjectId(pub u64);
 
 impl ObjectId {
-    /// The replicated directory itself; FUSE fixes this number.
+    /// The replicated directory itself. FUSE prescribes this number.
     pub const ROOT: ObjectId = ObjectId(1);
-    /// On a secondary, where files are made that get their name later. Nothing that has a name, and never on the disk.
-    pub const NAMELESS: ObjectId = ObjectId(2);
-    /// The first id handed to anything below the root.
+    /// The secondary's staging directory for files that are named later. It is not part of the
+    /// tree, and this ID is never stored on disk.
+    pub const STAGING: ObjectId = ObjectId(2);
+    /// The first ID assigned to an object below the root.
     pub const FIRST: ObjectId = ObjectId(16);
 
-    /// An id that a disk or a peer names; none beyond those that can be given.
-    pub fn told(number: u64) -> Option<ObjectId> {
-        (number <= OBJECT_IDS).then_some(ObjectId(number))
+    /// Validates an ID read from disk or received from a peer. Returns `None` if it exceeds
+    /// [`MAX_OBJECT_ID`].
+    pub fn checked(number: u64) -> Option<ObjectId> {
+        (number <= MAX_OBJECT_ID).then_some(ObjectId(number))
     }
 }
 
@@ -29,7 +33,7 @@ impl TryFrom<u64> for ObjectId {
     type Error = String;
 
     fn try_from(number: u64) -> Result<ObjectId, String> {
-        ObjectId::told(number).ok_or_else(|| format!("{number} is the id of no object"))
+        ObjectId::checked(number).ok_or_else(|| format!("{number} is not a valid object ID"))
     }
 }
 
@@ -51,66 +55,68 @@ impl fmt::Debug for ObjectId {
     }
 }
 
-/// Place of an operation in the one sequence of a module. 0 means "none yet".
+/// The sequence number of an operation within a module. 0 means "none yet".
 pub type Seq = u64;
 
-/// A moment as both nodes store it: seconds and nanoseconds since the epoch.
+/// A timestamp as both nodes store it, in seconds and nanoseconds since the epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct Timestamp {
     /// Seconds since the epoch; negative before 1970.
     pub sec: i64,
     /// 0 to 999,999,999.
     pub nsec: u32,
 }
 
-/// A set of ids. They are given one after the other, so 64 neighbours share a word: a million objects of a first copy take some hundred
-/// kilobytes.
+/// A set of object IDs, stored as a sparse bitmap.
+///
+/// IDs are assigned sequentially and 64 neighbours share a word, so the million objects of a large
+/// initial sync take a few hundred kilobytes.
 #[derive(Clone, Debug, Default)]
 pub struct IdSet {
     words: FxHashMap<u64, u64>,
 }
 
-fn place(id: ObjectId) -> (u64, u64) {
+fn word_and_mask(id: ObjectId) -> (u64, u64) {
     (id.0 >> 6, 1 << (id.0 & 63))
 }
 
 impl IdSet {
-    /// Adds `id`; false if it was there.
+    /// Adds `id`. Returns false if it was already present.
     pub fn insert(&mut self, id: ObjectId) -> bool {
-        let (word, bit) = place(id);
+        let (word, bit) = word_and_mask(id);
         let word = self.words.entry(word).or_default();
         let new = *word & bit == 0;
         *word |= bit;
         new
     }
 
-    /// Takes `id` out; false if it was not there.
+    /// Removes `id`. Returns false if it was not present.
     pub fn remove(&mut self, id: ObjectId) -> bool {
-        let (number, bit) = place(id);
+        let (number, bit) = word_and_mask(id);
         let Some(word) = self.words.get_mut(&number) else {
             return false;
         };
-        let was = *word & bit != 0;
+        let was_present = *word & bit != 0;
         *word &= !bit;
         if *word == 0 {
             self.words.remove(&number);
         }
-        was
+        was_present
     }
 
-    /// Whether `id` is in it.
+    /// Returns true if the set contains `id`.
     pub fn contains(&self, id: ObjectId) -> bool {
-        let (word, bit) = place(id);
+        let (word, bit) = word_and_mask(id);
         self.words.get(&word).is_some_and(|word| word & bit != 0)
     }
 
-    /// Whether nothing is in it.
+    /// Returns true if the set is empty.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.words.is_empty()
     }
 
-    /// All ids, in order.
+    /// Returns all IDs in ascending order.
     pub fn sorted(&self) -> Vec<ObjectId> {
         let mut words: Vec<_> = self
             .words
@@ -128,11 +134,11 @@ impl IdSet {
             .collect()
     }
 
-    /// Takes up to `most` runs of neighbouring ids out: first and last of each.
-    pub fn take_runs(&mut self, most: usize) -> Vec<(ObjectId, ObjectId)> {
+    /// Removes up to `max_runs` runs of consecutive IDs and returns the first and last ID of each.
+    pub fn take_runs(&mut self, max_runs: usize) -> Vec<(ObjectId, ObjectId)> {
         let mut runs: Vec<(ObjectId, ObjectId)> = Vec::new();
         for id in self.sorted() {
-            let full = runs.len() == most;
+            let full = runs.len() == max_runs;
             match runs.last_mut() {
                 Some((_, last)) if last.0 + 1 == id.0 => *last = id,
                 _ if full => break,

@@ -9,8 +9,10 @@ mod state;
 
 pub use state::{Activity, Cache, ConflictCopy, ConflictScope, Origin, ReplicaState, Role, Side};
 
-use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY, IDENTITY_REPLACED, IDENTITY_TRIED};
-use crate::report::{Data, Failure, FailureKind};
+use crate::limits::{
+    IDENTITY_ABANDONED_INTENTS, IDENTITY_FILE, IDENTITY_HISTORY, IDENTITY_REPLACED,
+};
+use crate::report::{DataState, Failure, FailureKind};
 use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -19,45 +21,47 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use uuid::Uuid;
 
-pub use crate::objects::HIDDEN;
+pub use crate::objects::META_DIR;
 pub(crate) const FILE: &str = "identity";
-const NEW: &str = "identity.new";
+const SPARE_FILE: &str = "identity.new";
 const SCHEMA: u64 = 2;
 /// The previous schema, which is still read: see [`flags`].
 const FLAGS_SCHEMA: u64 = 1;
-/// The file's size: room for every history, so that a later identity needs no more than the one before.
+/// The file is padded to a multiple of this size. It fits the longest history, so rewriting the
+/// identity never needs more space.
 const BLOCK: usize = 16 * 1024;
 
-/// Who may begin the generation after the current one, in a cluster.
+/// The holder of the failover lease, that is, the permission to start the next generation in a
+/// cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Right {
-    /// This node, without asking: the peer has recorded that it may not.
+pub enum LeaseHolder {
+    /// This node may start it without consent, because the peer has recorded that it may not.
     Here,
-    /// Whom the quorum grants it.
+    /// The quorum decides which node may start it.
     Quorum,
-    /// The peer; this node only with the peer's consent.
+    /// The peer may start it. This node needs the peer's consent.
     #[default]
     Peer,
 }
 
-/// Identity of one replica of a set.
+/// The identity of one replica in a replica set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The set: the same on both nodes, made once.
+    /// The ID of the replica set. It is created once and is equal on both nodes.
     pub set: Uuid,
-    /// Name of the replica.
+    /// The name of the replica.
     pub name: String,
-    /// This node's replica, and no other's.
+    /// The unique ID of this node's replica.
     pub node: Uuid,
-    /// Generation of the data: a new one is minted whenever one side goes on alone. Nil until the
-    /// first copy is complete.
+    /// The current data generation. A new one is created whenever a node continues degraded. It is
+    /// nil until the initial sync is complete.
     pub current: Uuid,
-    /// Generation since which this side's dirty log counts: the last one that both replicas had, when they were
-    /// equal. Nil while they never were. (DRBD calls it the bitmap's.)
+    /// The last generation in which both replicas were equal, from which the local activity log
+    /// tracks changes. It is nil if they never were. This corresponds to DRBD's bitmap UUID.
     #[serde(default)]
     pub base: Uuid,
-    /// Former generations, newest first, at most [`IDENTITY_HISTORY`].
+    /// Previous generations, newest first, at most [`IDENTITY_HISTORY`].
     pub history: Vec<Uuid>,
     /// The durable state. Change it only through its transitions.
     pub state: ReplicaState,
@@ -65,40 +69,44 @@ pub struct Identity {
     pub conflict_copy: ConflictCopy,
     /// The boot in which the node last began a generation, began a resync or became in sync.
     pub boot_id: String,
-    /// Counts the checkpoints that both disks took part in, and never goes back: a disk that was put back in time
-    /// is behind its peer's count.
+    /// The number of checkpoints in which both disks took part. It never decreases, so a disk that
+    /// was rolled back has a lower count than its peer.
     pub checkpoint: u64,
-    /// Number of the last session with the peer, noted by both before it began: a disk that was put back to a time
-    /// before it does not know it.
+    /// The number of the last session with the peer. Both nodes record it before the session
+    /// starts, which exposes a disk that was rolled back to an earlier time.
     #[serde(default)]
     pub session: u64,
     /// When the pair was last in sync (RFC 3339).
     pub last_sync: Option<String>,
-    /// Those of `history` in which this node was the primary.
+    /// The generations of `history` in which this node was the primary.
     #[serde(default)]
-    pub led: Vec<Uuid>,
-    /// A generation that was asked for, before the answer.
+    #[serde(rename = "led")]
+    pub primary_generations: Vec<Uuid>,
+    /// A generation that this node has requested and for which it has no response yet.
     #[serde(default)]
     pub intent: Option<Uuid>,
-    /// Generations that were asked for and given up.
+    /// Generations that this node requested and then abandoned.
     #[serde(default)]
-    pub tried: Vec<Uuid>,
-    /// The generation of the peer for which this node became outdated.
+    #[serde(rename = "tried")]
+    pub abandoned_intents: Vec<Uuid>,
+    /// The peer's generation that made this node outdated.
     #[serde(default)]
     pub yielded_to: Option<Uuid>,
-    /// Who may begin the next generation.
+    /// The holder of the failover lease.
     #[serde(default)]
-    pub right: Right,
-    /// The other node's replica, of the last session; nil: there was none, or it was replaced.
+    #[serde(rename = "right")]
+    pub lease_holder: LeaseHolder,
+    /// The ID of the peer's replica in the last session. It is nil if there was no session or the
+    /// peer was replaced.
     #[serde(default)]
     pub peer: Uuid,
-    /// Replicas of the other node that were replaced: their disks are refused whenever they come back.
+    /// The IDs of peer replicas that were replaced. Their disks are rejected if they ever return.
     #[serde(default)]
     pub replaced: Vec<Uuid>,
 }
 
 impl Identity {
-    /// The first replica of a new set.
+    /// Creates the first replica of a new set.
     pub fn create(name: &str) -> Identity {
         Identity {
             set: Uuid::new_v4(),
@@ -113,18 +121,20 @@ impl Identity {
             checkpoint: 0,
             session: 0,
             last_sync: None,
-            led: Vec::new(),
+            primary_generations: Vec::new(),
             intent: None,
-            tried: Vec::new(),
+            abandoned_intents: Vec::new(),
             yielded_to: None,
-            right: Right::Here,
+            lease_holder: LeaseHolder::Here,
             peer: Uuid::nil(),
             replaced: Vec::new(),
         }
     }
 
-    /// The replica that `sender`'s data is copied into: same set, but the node's own id, and no
-    /// generation (nil) until the copy is complete ([`Identity::adopt`]).
+    /// Creates the replica that receives a copy of `sender`'s data.
+    ///
+    /// It belongs to the same set but has its own node ID. Its generation is nil until the copy is
+    /// complete ([`Identity::adopt`]).
     pub fn join(sender: &Identity, name: &str, boot: &str) -> Identity {
         Identity {
             set: sender.set,
@@ -132,18 +142,18 @@ impl Identity {
             current: Uuid::nil(),
             state: ReplicaState::Inconsistent(Cache::Intact),
             boot_id: boot.to_owned(),
-            right: Right::Peer,
+            lease_holder: LeaseHolder::Peer,
             ..Identity::create(name)
         }
     }
 
     /// Returns the data state that `status` reports.
-    pub fn data(&self) -> Data {
+    pub fn data(&self) -> DataState {
         self.state.data()
     }
 
     /// Records that both replicas are equal and flushed. Change tracking counts from here.
-    pub fn now_in_sync(&mut self, side: Side, boot: String) {
+    pub fn record_in_sync(&mut self, side: Side, boot: String) {
         self.base = self.current;
         self.state = ReplicaState::in_sync(side);
         self.boot_id = boot;
@@ -160,7 +170,7 @@ impl Identity {
 
     /// Returns true if the copy lost its page cache while the pair was in sync, so that writes
     /// acknowledged from memory may be missing. `boot` is the current boot ID.
-    pub fn lost_power(&self, boot: &str) -> bool {
+    pub fn has_lost_cache(&self, boot: &str) -> bool {
         matches!(
             self.state_in(boot).activity(),
             Some(Activity::Mirrored(side, Cache::Lost)) if side != Side::DiskPrimary
@@ -210,55 +220,62 @@ impl Identity {
         matches!(self.conflict_copy, ConflictCopy::Required { .. })
     }
 
-    /// Wants to begin `next`. An intent that is there already stays: it may have been granted.
-    pub fn intend(&mut self, next: Uuid) -> Uuid {
+    /// Records the intent to start generation `next` and returns the intent in effect. An existing
+    /// intent is kept, because it may already have been granted.
+    pub fn record_intent(&mut self, next: Uuid) -> Uuid {
         *self.intent.get_or_insert(next)
     }
 
-    /// Gives up an intent: whoever grants it later grants nothing.
-    pub fn give_up(&mut self) {
+    /// Abandons the pending intent, so that a late grant has no effect.
+    pub fn abandon_intent(&mut self) {
         if let Some(intent) = self.intent.take() {
-            self.tried.push(intent);
-            let surplus = self.tried.len().saturating_sub(IDENTITY_TRIED);
-            self.tried.drain(..surplus);
+            self.abandoned_intents.push(intent);
+            let surplus = self
+                .abandoned_intents
+                .len()
+                .saturating_sub(IDENTITY_ABANDONED_INTENTS);
+            self.abandoned_intents.drain(..surplus);
         }
     }
 
-    /// The peer goes on as `next`, and this node does not.
+    /// Records that the peer continues in generation `next` without this node.
     pub fn yield_to(&mut self, next: Uuid) {
-        self.superseded();
+        self.mark_superseded();
         self.yielded_to = Some(next);
     }
 
-    /// Another history has won, as the quorum or the peer says.
-    pub fn superseded(&mut self) {
-        self.give_up();
-        self.right = Right::Peer;
+    /// Marks the data as outdated because the quorum or the peer reports that another history has
+    /// won.
+    pub fn mark_superseded(&mut self) {
+        self.abandon_intent();
+        self.lease_holder = LeaseHolder::Peer;
         self.state = self.state.outdate();
     }
 
-    /// Begins `next` in boot `boot`: the peer does not follow any more. `superseded`: generations that were claimed and given
-    /// up for it, so that nobody takes them for a rival's.
-    pub fn begin(&mut self, next: Uuid, superseded: &[Uuid], boot: String) {
-        let led = self.state.role() == Role::Primary;
-        let former = std::mem::replace(&mut self.current, next);
-        let own = self
-            .tried
+    /// Starts generation `next` in boot `boot`, without the peer.
+    ///
+    /// `superseded` lists the generations that were claimed and abandoned in favour of `next`. They
+    /// enter the history so that they are not mistaken for a competing history.
+    pub fn begin_generation(&mut self, next: Uuid, superseded: &[Uuid], boot: String) {
+        let primary_generations = self.state.role() == Role::Primary;
+        let previous = std::mem::replace(&mut self.current, next);
+        let abandoned = self
+            .abandoned_intents
             .iter()
             .copied()
             .chain(self.intent)
-            .filter(|&own| own != next);
-        let mut history: Vec<Uuid> = superseded.iter().copied().chain(own).collect();
-        if !former.is_nil() && former != next {
-            history.push(former);
-            if led {
-                self.led.push(former);
+            .filter(|&abandoned| abandoned != next);
+        let mut history: Vec<Uuid> = superseded.iter().copied().chain(abandoned).collect();
+        if !previous.is_nil() && previous != next {
+            history.push(previous);
+            if primary_generations {
+                self.primary_generations.push(previous);
             }
         }
         history.append(&mut self.history);
         history.truncate(IDENTITY_HISTORY);
         self.history = history;
-        self.forget_led();
+        self.prune_primary_generations();
         self.state = self.state.begin_generation();
         // The data now belongs to the surviving history. If this history loses later, the new
         // obligation must cover everything that the old one covered.
@@ -267,36 +284,37 @@ impl Identity {
             ..
         } = std::mem::take(&mut self.conflict_copy)
         {
-            self.counts_no_more();
+            self.require_full_resync();
         }
-        self.right = Right::Here;
+        self.lease_holder = LeaseHolder::Here;
         self.boot_id = boot;
-        self.settle();
+        self.clear_arbitration_state();
     }
 
-    /// Records that an operator chose this copy with `--accept`. Call it after [`Identity::begin`].
+    /// Records that an operator chose this copy with `--accept`. Call it after [`Identity::begin_generation`].
     pub fn mark_forced(&mut self) {
         self.state = self.state.force();
     }
 
-    /// These generations of another history are past: an operator chose this one.
-    pub fn outlive(&mut self, generations: &[Uuid]) {
+    /// Adds `generations` of a competing history to the local history, because an operator chose
+    /// this copy.
+    pub fn supersede_generations(&mut self, generations: &[Uuid]) {
         let new: Vec<Uuid> = generations
             .iter()
             .copied()
-            .filter(|one| *one != self.current && !self.history.contains(one))
+            .filter(|id| *id != self.current && !self.history.contains(id))
             .collect();
         self.history.splice(0..0, new);
         self.history.truncate(IDENTITY_HISTORY);
-        self.forget_led();
+        self.prune_primary_generations();
         self.mark_forced();
     }
 
     /// Records the primary's half of becoming in sync. This must be durable before the secondary
     /// records its half, because from then on the secondary may be promoted.
-    pub fn close_in(&mut self, side: Side, boot: String) {
+    pub fn begin_mirroring(&mut self, side: Side, boot: String) {
         self.state = self.state.begin_mirroring(side);
-        self.right = Right::Here;
+        self.lease_holder = LeaseHolder::Here;
         self.boot_id = boot;
     }
 
@@ -304,79 +322,85 @@ impl Identity {
     ///
     /// While a conflict copy is outstanding, the replica only becomes outdated: its data is still
     /// complete, and nothing may be applied to it.
-    pub fn follow(&mut self, boot: String) {
-        self.superseded();
+    pub fn begin_receiving(&mut self, boot: String) {
+        self.mark_superseded();
         if self.needs_conflict_copy() {
             return;
         }
         if self.state.role() == Role::Primary && !self.current.is_nil() {
-            self.led.push(self.current);
+            self.primary_generations.push(self.current);
         }
         self.state = self.state_in(&boot).begin_receiving();
         self.conflict_copy = ConflictCopy::NotRequired;
         self.boot_id = boot;
     }
 
-    /// Everything is compared in the session that begins. Until it ends, in this session or a later one, no marks are trusted:
-    /// what gave the older state of a disk away, a number, is overwritten now.
-    pub fn counts_no_more(&mut self) {
+    /// Forces a full comparison in the session that is starting.
+    ///
+    /// The activity logs are not trusted until a resync completes, in this session or a later one.
+    /// This must be recorded because the number that revealed a rolled-back disk is about to be
+    /// overwritten.
+    pub fn require_full_resync(&mut self) {
         self.base = Uuid::nil();
     }
 
-    /// The state from before an unfinished resync from a primary at `follows` is there again: older than what that one
-    /// has, and no dirty log reaches back to a point in which both were equal.
-    pub fn put_back(&mut self, follows: Uuid) {
+    /// Records that the pre-resync snapshot was restored after an unfinished resync from a primary
+    /// in generation `source_generation`.
+    ///
+    /// The data is older than that primary's, and no activity log reaches back to a point at which
+    /// both replicas were equal.
+    pub fn record_rollback(&mut self, source_generation: Uuid) {
         self.state = ReplicaState::rolled_back();
         self.base = Uuid::nil();
-        self.yielded_to = Some(follows);
-        self.right = Right::Peer;
+        self.yielded_to = Some(source_generation);
+        self.lease_holder = LeaseHolder::Peer;
     }
 
-    /// The other node has a new disk: the one it had is refused from now on, and what is tracked since both were equal says
-    /// nothing about the new one.
+    /// Records that the peer has a new disk. Its old disk is rejected from now on, and the tracked
+    /// changes do not apply to the new one.
     pub fn replace_peer(&mut self) {
-        let former = std::mem::take(&mut self.peer);
+        let previous = std::mem::take(&mut self.peer);
         self.base = Uuid::nil();
-        if !former.is_nil() {
-            self.refuse_for_good(&[former]);
+        if !previous.is_nil() {
+            self.ban_replicas(&[previous]);
         }
     }
 
-    fn refuse_for_good(&mut self, replicas: &[Uuid]) {
-        let own = self.node;
+    fn ban_replicas(&mut self, replicas: &[Uuid]) {
+        let local_node = self.node;
         let new: Vec<Uuid> = replicas
             .iter()
             .copied()
-            .filter(|one| *one != own && !self.replaced.contains(one))
+            .filter(|id| *id != local_node && !self.replaced.contains(id))
             .collect();
         self.replaced.extend(new);
         let surplus = self.replaced.len().saturating_sub(IDENTITY_REPLACED);
         self.replaced.drain(..surplus);
     }
 
-    /// Takes over the generation and the history of `sender`, whose data this node now has.
+    /// Adopts the generation and history of `sender`, whose data this node now has.
     pub fn adopt(&mut self, sender: &Identity) {
         self.set = sender.set;
         self.current = sender.current;
         self.history.clone_from(&sender.history);
         self.history.truncate(IDENTITY_HISTORY);
-        self.forget_led();
-        self.right = Right::Peer;
-        self.refuse_for_good(&sender.replaced);
-        self.settle();
+        self.prune_primary_generations();
+        self.lease_holder = LeaseHolder::Peer;
+        self.ban_replicas(&sender.replaced);
+        self.clear_arbitration_state();
     }
 
-    fn forget_led(&mut self) {
+    fn prune_primary_generations(&mut self) {
         let (history, current) = (&self.history, self.current);
-        self.led.sort_unstable();
-        self.led.dedup();
-        self.led
+        self.primary_generations.sort_unstable();
+        self.primary_generations.dedup();
+        self.primary_generations
             .retain(|generation| *generation == current || history.contains(generation));
     }
 
-    fn settle(&mut self) {
+    fn clear_arbitration_state(&mut self) {
         self.intent = None;
-        self.tried.clear();
+        self.abandoned_intents.clear();
         self.yielded_to = None;
     }
 
@@ -397,15 +421,17 @@ impl Identity {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(Failure::new(
                 FailureKind::Failed,
-                format!("cannot read {HIDDEN}/{FILE} of the replica"),
+                format!("cannot read {META_DIR}/{FILE} of the replica"),
                 error.to_string(),
-                "check the file system of the directory",
+                "check the file system that holds the directory",
             )),
         }
     }
 
-    /// Writes it: after a return the new one is on stable storage, after a crash one of the two is
-    /// there and whole. `root` must be open for reading (not `O_PATH`).
+    /// Writes the identity atomically and durably. After a crash, either the old or the new file is
+    /// present and complete.
+    ///
+    /// `root` must be open for reading (not `O_PATH`).
     pub fn store(&self, root: impl AsFd) -> Result<(), Failure> {
         // If the write fails, the previous file stays in effect. The marker is therefore cleared
         // before the write and set only after it.
@@ -416,9 +442,9 @@ impl Identity {
         write(root.as_fd(), &encode(self)).map_err(|error| {
             Failure::new(
                 FailureKind::Failed,
-                format!("cannot write {HIDDEN}/{FILE} of the replica"),
+                format!("cannot write {META_DIR}/{FILE} of the replica"),
                 error.to_string(),
-                "the directory must be writable and have room",
+                "make sure that the directory is writable and has free space",
             )
         })?;
         if cache == Some(Cache::Intact) {
@@ -428,7 +454,7 @@ impl Identity {
     }
 }
 
-/// Names the boot the kernel is in: the page cache survived exactly if this did not change.
+/// Returns the kernel's boot ID. A different ID means that the page cache was lost.
 pub fn boot_id() -> io::Result<String> {
     if let Some(boot) = crate::faults::boot_id() {
         return Ok(boot);
@@ -438,10 +464,10 @@ pub fn boot_id() -> io::Result<String> {
         .to_owned())
 }
 
-/// Opens the hidden directory, made on demand, readable by root only.
-pub fn hidden_directory(root: impl AsFd) -> io::Result<OwnedFd> {
+/// Opens the metadata directory (`.understudy`), creating it with mode 0700 if necessary.
+pub fn create_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
     let root = root.as_fd();
-    match mkdirat(root, HIDDEN, Mode::RWXU) {
+    match mkdirat(root, META_DIR, Mode::RWXU) {
         Ok(()) => fsync(openat(
             root,
             ".",
@@ -451,18 +477,18 @@ pub fn hidden_directory(root: impl AsFd) -> io::Result<OwnedFd> {
         Err(Errno::EXIST) => {}
         Err(error) => return Err(error.into()),
     }
-    open_hidden(root)
+    open_meta_dir(root)
 }
 
-fn open_hidden(root: impl AsFd) -> io::Result<OwnedFd> {
+fn open_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(openat(root, HIDDEN, flags, Mode::empty())?)
+    Ok(openat(root, META_DIR, flags, Mode::empty())?)
 }
 
 fn read(root: impl AsFd) -> io::Result<Vec<u8>> {
-    let hidden = open_hidden(root)?;
+    let meta_dir = open_meta_dir(root)?;
     let file = File::from(openat(
-        &hidden,
+        &meta_dir,
         FILE,
         OFlags::NOFOLLOW | OFlags::CLOEXEC,
         Mode::empty(),
@@ -472,34 +498,46 @@ fn read(root: impl AsFd) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes over the spare file, whose blocks are there already, and exchanges the two names: a full disk
-/// must not keep a node from recording that it goes on alone.
+/// Overwrites the preallocated spare file and exchanges it with the current file. A full disk must
+/// not prevent a node from recording that it continues degraded.
 fn write(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
-    let hidden = hidden_directory(root)?;
+    let meta_dir = create_meta_dir(root)?;
     crate::faults::step("identity-write")?;
-    fill_spare(&hidden, bytes)?;
+    fill_spare(&meta_dir, bytes)?;
     crate::faults::point("identity");
     crate::faults::step("identity-rename")?;
-    match renameat_with(&hidden, NEW, &hidden, FILE, RenameFlags::EXCHANGE) {
+    match renameat_with(
+        &meta_dir,
+        SPARE_FILE,
+        &meta_dir,
+        FILE,
+        RenameFlags::EXCHANGE,
+    ) {
         Ok(()) => {}
-        // The first one of this replica, or a file system without exchange.
+        // This is the replica's first identity, or the file system lacks `RENAME_EXCHANGE`.
         Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            renameat(&hidden, NEW, &hidden, FILE)?;
-            // Without a spare the next one needs room; that is no reason to fail now.
-            let _ = fill_spare(&hidden, &[]);
+            renameat(&meta_dir, SPARE_FILE, &meta_dir, FILE)?;
+            // Without a spare file the next write needs free space, but this write has succeeded.
+            let _ = fill_spare(&meta_dir, &[]);
         }
-        Err(why) => return Err(why.into()),
+        Err(err) => return Err(err.into()),
     }
     crate::faults::step("identity-flush")?;
-    Ok(fsync(&hidden)?)
+    Ok(fsync(&meta_dir)?)
 }
 
-/// The spare file holds whole blocks, so that writing over it allocates nothing.
-fn fill_spare(hidden: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
+/// Writes `bytes` to the spare file, padded to whole blocks so that overwriting it later allocates
+/// nothing.
+fn fill_spare(meta_dir: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
     let mut padded = bytes.to_vec();
     padded.resize(bytes.len().max(1).next_multiple_of(BLOCK), b'\n');
     let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut file = File::from(openat(hidden, NEW, flags, Mode::RUSR | Mode::WUSR)?);
+    let mut file = File::from(openat(
+        meta_dir,
+        SPARE_FILE,
+        flags,
+        Mode::RUSR | Mode::WUSR,
+    )?);
     file.write_all(&padded)?;
     file.set_len(padded.len() as u64)?;
     file.sync_all()
@@ -513,7 +551,7 @@ struct IdentityFile<'a> {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Seal {
+struct Checksum {
     blake3: String,
 }
 
@@ -522,32 +560,32 @@ struct Version {
     schema: u64,
 }
 
-/// Two lines: the identity, and the digest of that line with its end.
+/// Encodes the identity as two lines: the JSON object, and the digest of that line including its
+/// newline.
 fn encode(identity: &Identity) -> Vec<u8> {
     let mut line = serde_json::to_vec(&IdentityFile {
         schema: SCHEMA,
         identity,
     })
-    .expect("plain data becomes JSON");
+    .expect("plain data serializes to JSON");
     line.push(b'\n');
-    let seal = Seal {
+    let checksum = Checksum {
         blake3: blake3::hash(&line).to_hex().to_string(),
     };
-    line.extend(serde_json::to_vec(&seal).expect("plain data becomes JSON"));
+    line.extend(serde_json::to_vec(&checksum).expect("plain data serializes to JSON"));
     line.push(b'\n');
     line
 }
 
 /// Returns the identity and the schema in which it was written.
 fn decode(bytes: &[u8]) -> Result<(Identity, u64), Failure> {
-    let damaged = |why: &str| {
+    let damaged = |reason: &str| {
         Failure::new(
             FailureKind::Failed,
             "cannot use the replica",
-            format!("its {HIDDEN}/{FILE} is damaged ({why})"),
+            format!("its {META_DIR}/{FILE} is damaged ({reason})"),
             format!(
-                "put back that file from a backup of the directory, or, if the other node has the data, \
-                 move {HIDDEN} out of it here and start `understudy receive` with --discard-local"
+                "restore that file from a backup of the directory; or, if the other node has the data, move {META_DIR} out of the directory on this node and start `understudy receive` with --discard-local"
             ),
         )
     };
@@ -557,22 +595,22 @@ fn decode(bytes: &[u8]) -> Result<(Identity, u64), Failure> {
     let end = bytes
         .iter()
         .position(|&byte| byte == b'\n')
-        .ok_or_else(|| damaged("no second line"))?
+        .ok_or_else(|| damaged("the checksum line is missing"))?
         + 1;
-    let (line, seal) = bytes.split_at(end);
-    let seal: Seal =
-        serde_json::from_slice(seal).map_err(|_| damaged("its checksum line is unreadable"))?;
-    if seal.blake3 != blake3::hash(line).to_hex().as_str() {
-        return Err(damaged("its checksum does not match"));
+    let (line, checksum) = bytes.split_at(end);
+    let checksum: Checksum =
+        serde_json::from_slice(checksum).map_err(|_| damaged("the checksum line is invalid"))?;
+    if checksum.blake3 != blake3::hash(line).to_hex().as_str() {
+        return Err(damaged("checksum mismatch"));
     }
     let version: Version =
-        serde_json::from_slice(line).map_err(|_| damaged("it names no schema"))?;
+        serde_json::from_slice(line).map_err(|_| damaged("the schema version is missing"))?;
     if ![FLAGS_SCHEMA, SCHEMA].contains(&version.schema) {
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot use the replica",
             format!(
-                "its {HIDDEN}/{FILE} has schema {} and this program knows {SCHEMA}",
+                "its {META_DIR}/{FILE} has schema {}, but this version supports schema {SCHEMA}",
                 version.schema
             ),
             "use the version of understudy that wrote it, or a newer one",
@@ -597,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn comes_back_as_it_was_stored() {
+    fn identity_round_trips_through_disk() {
         let temp = tempfile::tempdir().unwrap();
         let root = root(&temp);
         assert_eq!(Identity::load(&root).unwrap(), None);
@@ -605,29 +643,33 @@ mod tests {
         identity.last_sync = Some("2026-01-02T03:04:05.6Z".into());
         identity.store(&root).unwrap();
         assert_eq!(Identity::load(&root).unwrap().as_ref(), Some(&identity));
-        identity.begin(Uuid::new_v4(), &[], "a boot".into());
+        identity.begin_generation(Uuid::new_v4(), &[], "a boot".into());
         identity.store(&root).unwrap();
         assert_eq!(Identity::load(&root).unwrap(), Some(identity));
-        let spare = std::fs::metadata(temp.path().join(HIDDEN).join(NEW)).unwrap();
-        assert_eq!(spare.len() % BLOCK as u64, 0, "the next one needs no room");
+        let spare = std::fs::metadata(temp.path().join(META_DIR).join(SPARE_FILE)).unwrap();
+        assert_eq!(
+            spare.len() % BLOCK as u64,
+            0,
+            "the next write must not need free space"
+        );
     }
 
     #[test]
-    fn any_flipped_or_missing_byte_is_noticed() {
-        let whole = encode(&Identity::create("n"));
-        for at in 0..whole.len() - 1 {
-            let mut bytes = whole.clone();
+    fn corruption_and_truncation_are_detected() {
+        let encoded = encode(&Identity::create("n"));
+        for at in 0..encoded.len() - 1 {
+            let mut bytes = encoded.clone();
             bytes[at] ^= 1;
             assert!(decode(&bytes).is_err(), "byte {at}");
-            assert!(decode(&whole[..at]).is_err(), "cut at {at}");
+            assert!(decode(&encoded[..at]).is_err(), "truncated at {at}");
         }
         let failure = decode(b"").unwrap_err();
         assert!(failure.to_string().contains("damaged"), "{failure}");
     }
 
     #[test]
-    fn a_newer_schema_says_so_and_new_keys_do_no_harm() {
-        let sealed = |schema: u64| {
+    fn newer_schema_is_refused_and_unknown_keys_are_ignored() {
+        let with_checksum = |schema: u64| {
             let mut value = serde_json::to_value(Identity::create("n")).unwrap();
             value["schema"] = schema.into();
             value["later"] = true.into();
@@ -637,8 +679,8 @@ mod tests {
                 blake3::hash(line.as_bytes()).to_hex()
             )
         };
-        decode(sealed(SCHEMA).as_bytes()).unwrap();
-        let failure = decode(sealed(SCHEMA + 1).as_bytes()).unwrap_err();
+        decode(with_checksum(SCHEMA).as_bytes()).unwrap();
+        let failure = decode(with_checksum(SCHEMA + 1).as_bytes()).unwrap_err();
         assert_eq!(failure.kind, FailureKind::Refused);
     }
 
@@ -654,9 +696,9 @@ mod tests {
             });
             flags.iter().for_each(|&flag| value[flag] = true.into());
             let line = format!("{value}\n");
-            let seal = blake3::hash(line.as_bytes()).to_hex();
+            let checksum = blake3::hash(line.as_bytes()).to_hex();
             let temp = tempfile::tempdir().unwrap();
-            let file = format!("{line}{{\"blake3\":\"{seal}\"}}\n");
+            let file = format!("{line}{{\"blake3\":\"{checksum}\"}}\n");
             write(root(&temp), file.as_bytes()).unwrap();
             Identity::load(root(&temp)).unwrap().unwrap().state
         };
@@ -683,19 +725,19 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_cache_marker_is_noticed_and_then_remembered() {
+    fn missing_cache_marker_is_detected_and_persisted() {
         let temp = tempfile::tempdir().unwrap();
         let (root, boot) = (root(&temp), boot_id().unwrap());
         let load = || Identity::load(&root).unwrap().unwrap();
         let mut identity = Identity::create("n");
-        identity.close_in(Side::Primary, boot.clone());
+        identity.begin_mirroring(Side::Primary, boot.clone());
         identity.store(&root).unwrap();
-        assert!(!load().lost_power(&boot));
+        assert!(!load().has_lost_cache(&boot));
         cache_marker::set(root.as_fd(), false);
-        assert!(load().lost_power(&boot));
+        assert!(load().has_lost_cache(&boot));
         load().store(&root).unwrap();
         cache_marker::set(root.as_fd(), true);
-        assert!(load().lost_power(&boot));
+        assert!(load().has_lost_cache(&boot));
     }
 
     #[test]
@@ -703,8 +745,8 @@ mod tests {
         let mut identity = Identity::create("n");
         identity.require_conflict_copy(ConflictScope::Everything);
         identity.require_conflict_copy(ConflictScope::Changes);
-        identity.follow("boot".into());
-        assert_eq!(identity.data(), Data::Outdated);
+        identity.begin_receiving("boot".into());
+        assert_eq!(identity.data(), DataState::Outdated);
         let (scope, session) = (ConflictScope::Everything, 0);
         assert_eq!(
             identity.conflict_copy,
@@ -712,19 +754,19 @@ mod tests {
         );
         identity.conflict_copy = ConflictCopy::Waived;
         identity.require_conflict_copy(ConflictScope::Changes);
-        identity.follow("boot".into());
+        identity.begin_receiving("boot".into());
         assert_eq!(
             (identity.data(), identity.conflict_copy),
-            (Data::Inconsistent, ConflictCopy::NotRequired),
+            (DataState::Inconsistent, ConflictCopy::NotRequired),
             "a waiver applies to one resync"
         );
     }
 
     #[test]
-    fn a_link_in_place_of_the_hidden_directory_is_not_followed() {
+    fn symlink_at_meta_dir_is_not_followed() {
         let temp = tempfile::tempdir().unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink(elsewhere.path(), temp.path().join(HIDDEN)).unwrap();
+        std::os::unix::fs::symlink(elsewhere.path(), temp.path().join(META_DIR)).unwrap();
         assert!(Identity::create("n").store(root(&temp)).is_err());
         assert_eq!(std::fs::read_dir(elsewhere.path()).unwrap().count(), 0);
     }
@@ -735,14 +777,14 @@ mod tests {
         let mut last = identity.current;
         for _ in 0..IDENTITY_HISTORY + 5 {
             last = identity.current;
-            identity.begin(Uuid::new_v4(), &[], "a boot".into());
+            identity.begin_generation(Uuid::new_v4(), &[], "a boot".into());
         }
         assert_eq!(identity.history.len(), IDENTITY_HISTORY);
         assert_eq!(identity.history[0], last);
     }
 
     #[test]
-    fn a_replaced_peer_is_refused_for_good_by_all_that_follow() {
+    fn replaced_peer_stays_banned_on_later_replicas() {
         let mut survivor = Identity::create("a");
         let old = Identity::join(&survivor, "b", "boot");
         survivor.peer = old.node;
@@ -756,7 +798,7 @@ mod tests {
         assert_eq!(
             survivor.replaced,
             [old.node],
-            "saying it again changes nothing"
+            "replacing the peer is idempotent"
         );
         let mut new = Identity::join(&survivor, "b", "boot");
         assert!(new.replaced.is_empty());
@@ -764,7 +806,7 @@ mod tests {
         assert_eq!(
             new.replaced,
             [old.node],
-            "the new one refuses it too, when it leads"
+            "the new replica must also reject it after a promotion"
         );
         for _ in 0..IDENTITY_REPLACED + 3 {
             survivor.peer = Uuid::new_v4();

@@ -1,181 +1,211 @@
-//! Every bound of the data plane, in one place.
+//! All size limits and timeouts of the data plane.
 
 use std::time::Duration;
 
-/// Highest id of an object. Nobody comes so far: a million new ones a second take two thousand years. What claims a higher
-/// one, from a disk or from a peer, is damaged or lies.
-pub const OBJECT_IDS: u64 = 1 << 56;
-/// Ids that a primary leaves out when it starts: more than can be given in the 30 s between two checkpoints, at 60,000 a second. Not more:
-/// numbers beyond 32 bits are no use to programs of 32 bits.
+/// The highest valid object ID. At a million new objects per second, reaching it takes two thousand
+/// years. A higher ID on disk or from a peer is corrupt or malicious.
+pub const MAX_OBJECT_ID: u64 = 1 << 56;
+/// The number of IDs that a primary skips when it starts.
+///
+/// It exceeds the IDs that can be assigned in the 30 s between two checkpoints, at 60,000 per
+/// second. It is no larger because 32-bit programs cannot use inode numbers beyond 32 bits.
 pub const IDS_SKIPPED: u64 = 1 << 21;
-/// Payload bytes of one frame: small enough that sealing, sending, opening and applying overlap.
+/// Maximum payload bytes per frame. It is small enough for encrypting, sending, decrypting and
+/// applying to overlap.
 pub const FRAME_PAYLOAD: usize = 128 * 1024;
-/// Body bytes of one frame (rmp-encoded part of rare messages).
+/// Maximum body bytes per frame (the MessagePack part of infrequent messages).
 pub const FRAME_BODY: usize = 1024 * 1024;
-/// Largest data of one FUSE write or read request.
+/// Maximum data bytes in one FUSE read or write request.
 pub const FUSE_MAX_WRITE: usize = 1024 * 1024;
-/// Silence after which the peer counts as lost, unless configured.
+/// The default duration of silence after which the peer is considered lost.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Within this time after a removal the kernel has said that nobody has the file open, if so.
-pub const ORPHAN_FORGOTTEN: Duration = Duration::from_millis(200);
-/// A secondary that lives and applies nothing for so long is given up: its disk stands still. Longer than the silence of a
-/// connection, because disks do pause (a file system journal's commit, a huge file's removal); shorter than it takes the usual checks of an
-/// application (3 s, twice, 5 s apart) to find it dead.
-pub const APPLY_STILL: Duration = Duration::from_secs(5);
-/// A secondary that does not finish one flush in so long is given up: its disk hangs. Longer than a slow disk with a full cache takes.
-pub const FLUSH_STILL: Duration = Duration::from_secs(30);
-/// With `ack = fsync`: bytes on their way to the secondary before whoever writes has to wait. A flush waits for what was written
-/// before it, and the end of the primary's host may take as much: an eighth of a second at 1 Gbit/s.
-pub const AHEAD_BYTES: u64 = 16 * 1024 * 1024;
-/// The same in operations: 100 ms of way at 80,000 a second, twice what one node does.
-pub const AHEAD_OPERATIONS: usize = 8 * 1024;
-/// The same in time, for a slow way and for a secondary that pauses: longer than any round trip, as long as a silent peer is
-/// waited for.
-pub const AHEAD_AGE: Duration = Duration::from_secs(1);
-/// An engine that waits for that of another directory looks so often whether it still should.
-pub const ORDER_LOOK: Duration = Duration::from_millis(10);
-/// These bounds reached again and again for so long are congestion, and no burst; it is over when they have not been for as long.
+/// Time after an unlink within which the kernel is expected to report that the file is no longer
+/// open.
+pub const ORPHAN_FORGET_DELAY: Duration = Duration::from_millis(200);
+/// A responsive secondary that applies nothing for this long is disconnected, because its disk has
+/// stalled.
+///
+/// This is longer than [`PEER_TIMEOUT`] because disks do pause, for example during a journal commit
+/// or the removal of a huge file. It is shorter than the time in which typical application checks
+/// (3 s timeout, two attempts, 5 s apart) declare the application dead.
+pub const APPLY_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A secondary that takes this long for one flush is disconnected, because its disk has hung. A
+/// slow disk with a full cache is still faster.
+pub const FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// With `ack = fsync`, the bytes that may be in flight to the secondary before writers block.
+///
+/// A flush has to wait for this backlog, and a crash of the primary's host can lose it. It amounts
+/// to an eighth of a second at 1 Gbit/s.
+pub const WRITE_BEHIND_BYTES: u64 = 16 * 1024 * 1024;
+/// The write-behind limit in operations: 100 ms of latency at 80,000 operations per second, which
+/// is twice what one node achieves.
+pub const WRITE_BEHIND_OPERATIONS: usize = 8 * 1024;
+/// The write-behind limit in time, for a slow link or a paused secondary. It is longer than any
+/// round trip and equals the default peer timeout.
+pub const WRITE_BEHIND_AGE: Duration = Duration::from_secs(1);
+/// Interval at which an engine that waits for another directory's engine checks whether to keep
+/// waiting.
+pub const WRITE_ORDER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Hitting the write-behind limits repeatedly for this long counts as congestion rather than a
+/// burst. Congestion ends after the same time below the limits.
 pub const CONGESTED_AFTER: Duration = Duration::from_secs(5);
-/// Locks that all objects share.
+/// The number of lock shards that all objects share.
 pub const LOCK_SHARDS: usize = 4096;
-/// Descriptors kept open for objects in use; more objects are reopened by their handles.
+/// Maximum cached file descriptors. Other objects are reopened by file handle.
 pub const OPEN_OBJECTS: usize = 8192;
-/// A file of at most so many bytes that gets a name which is not excluded travels while its rename waits, and nobody else can
-/// use the directory: half a second on a network of 1 Gbit/s. A larger one is left to a resync.
-pub const CROSSING_BYTES: u64 = 64 * 1024 * 1024;
+/// Maximum size in bytes of a file that is sent synchronously when it is renamed from an excluded
+/// name to a replicated one.
+///
+/// The rename and all other users of the directory block meanwhile, for up to half a second at 1
+/// Gbit/s. A larger file is left to a resync.
+pub const MAX_STAGED_RENAME_BYTES: u64 = 64 * 1024 * 1024;
 /// Threads that drop stale pages from the kernel's cache. Each may wait for a disk.
 pub const INVALIDATION_THREADS: usize = 4;
 /// Queued invalidations beyond which those for failed writes are skipped.
 pub const INVALIDATION_QUEUE: usize = 64 * 1024;
 /// Threads that send large `O_TMPFILE` files to the secondary when they are linked.
 pub const LINK_THREADS: usize = 2;
-/// How long the kernel may keep names and attributes: nobody else changes them.
+/// How long the kernel may cache names and attributes. All changes go through the mount, so this
+/// can be long.
 pub const KERNEL_TTL: Duration = Duration::from_secs(24 * 3600);
-/// Age at which a modification time decided in memory is written to the file.
-pub const LAZY_TIMES: Duration = Duration::from_millis(250);
-/// The same while nothing is written: the first time after a rest may wait so long.
-pub const IDLE_TIMES: Duration = Duration::from_secs(2);
-/// Between looks whether the kernel has ended the connection of the mount.
-pub const MOUNT_LOOK: Duration = Duration::from_secs(3);
+/// Age at which a modification time held in memory is written to the file.
+pub const LAZY_MTIME_DELAY: Duration = Duration::from_millis(250);
+/// Replaces [`LAZY_MTIME_DELAY`] while there are no writes. The first modification time after an
+/// idle period may be delayed this long.
+pub const IDLE_MTIME_DELAY: Duration = Duration::from_secs(2);
+/// Interval between checks whether the kernel has closed the FUSE connection.
+pub const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(3);
 pub const COMPARE_BLOCK: usize = 64 * 1024;
-/// Part of such a block: the smallest piece that travels when content differs.
+/// The size of a sub-block of [`COMPARE_BLOCK`]: the smallest unit that is sent when content
+/// differs.
 pub const COMPARE_FINE: usize = 4 * 1024;
-/// Bytes that one copy_file_range request handles; the kernel asks again for the rest.
+/// Maximum bytes handled by one `copy_file_range` request. The kernel sends another request for the
+/// rest.
 pub const COPY_CHUNK: usize = 4 * 1024 * 1024;
 /// Bytes of directory entries read at a time.
 pub const DIRECTORY_BUFFER: usize = 16 * 1024;
 
-/// Between two lines in the log about the same kind of nonsense that a stranger can cause at will.
-pub const QUIET: Duration = Duration::from_secs(10);
-/// Names of extended attributes of one object: what Linux allows at most (`XATTR_LIST_MAX`).
+/// Minimum interval between log lines about the same kind of error that an unauthenticated client
+/// can trigger at will.
+pub const LOG_RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum bytes of extended attribute names per object (Linux's `XATTR_LIST_MAX`).
 pub const XATTR_LIST: usize = 64 * 1024;
 
-/// Largest sealed frame on the wire, its length field included.
+/// Maximum size of an encrypted frame on the wire, including its length field.
 pub const FRAME_TOTAL: usize = 4 + 64 + FRAME_BODY + FRAME_PAYLOAD + 16;
-/// Frames sealed with one key before both ends move to the next (2 TiB of full frames).
+/// Frames encrypted with one key before both ends switch to the next key (2 TiB of full frames).
 pub const FRAMES_PER_KEY: u64 = 1 << 24;
-/// Receive buffer a connection starts with.
+/// Initial size in bytes of a connection's receive buffer.
 pub const RECEIVE_BUFFER: usize = 256 * 1024;
-/// Receive buffer a connection can grow to.
+/// Maximum size in bytes of a connection's receive buffer.
 pub const RECEIVE_BUFFER_MAX: usize = 2 * FRAME_TOTAL;
-/// What an application may say in a handshake.
-pub const HELLO: usize = 32 * 1024;
-/// Dirty regions in a hello: at most 19 bytes each, which leaves half of [`HELLO`] for the rest.
+/// Maximum bytes of application data in a handshake.
+pub const MAX_HELLO_BYTES: usize = 32 * 1024;
+/// Dirty regions in a hello: at most 19 bytes each, which leaves half of [`MAX_HELLO_BYTES`] for the rest.
 pub const HELLO_DIRTY_REGIONS: usize = 800;
-/// Words of a refusal sent to the peer.
-pub const REFUSAL: usize = 1024;
-/// Size of a key file.
-pub const KEY_FILE: u64 = 64 * 1024;
-/// Keys of one key file: a rotation needs two.
-pub const KEYS: usize = 16;
-/// Threads that serve FUSE requests, beyond one each core.
+/// Maximum length of the reason in a refusal sent to the peer.
+pub const MAX_REFUSAL_LEN: usize = 1024;
+/// Maximum size of a key file in bytes.
+pub const MAX_KEY_FILE_BYTES: u64 = 64 * 1024;
+/// Maximum keys per key file. Key rotation needs two.
+pub const MAX_KEYS: usize = 16;
+/// FUSE request threads in addition to one per core.
 pub const FUSE_THREADS_EXTRA: usize = 2;
-/// Threads for flushes that no request's thread can be spared for.
+/// Threads that run flushes when no request thread can be spared.
 pub const FLUSH_THREADS: usize = 8;
-/// Flushes that wait for those threads; beyond, the request's thread flushes itself.
+/// Maximum flushes queued for those threads. Beyond it, the request thread runs the flush itself.
 pub const FLUSH_QUEUE: usize = 256;
 
-/// Content is marked in extents of this size.
-pub const JOURNAL_EXTENT: u64 = 4 * 1024 * 1024;
-/// A change of more extents than this marks the whole content.
-pub const JOURNAL_EXTENTS_PER_MARK: u64 = 64;
-/// Marks held at a time, unless configured; beyond, they get coarser.
-pub const JOURNAL_SLOTS: usize = 64 * 1024;
-/// Fewer slots than this leave no room to coarsen.
-pub const JOURNAL_SLOTS_MIN: usize = 16;
-/// More slots than this are not believed when read from disk.
-pub const JOURNAL_SLOTS_MAX: usize = 1 << 20;
-/// Records written in one go.
-pub const JOURNAL_BATCH: usize = 16;
-/// Cold marks since the last cut after which neighbouring objects are marked together,
-pub const JOURNAL_STORM_AFTER: u32 = 1024;
-/// from this many marks in a group of 256 on,
-pub const JOURNAL_STORM_GROUP: u32 = 4;
-/// and from this many such groups in a region of 4096 on.
-pub const JOURNAL_STORM_REGION: u32 = 4;
-/// In such a storm of first extents, each at most so many ids behind the one before,
-pub const JOURNAL_WALK_STEP: u64 = 4;
-/// those of the next objects are marked as well from so many in a row on,
-pub const JOURNAL_WALK_AFTER: u32 = 16;
-/// so many of them.
-pub const JOURNAL_WALK_AHEAD: u64 = 15;
-/// and, in whatever order they come, those of so many neighbours
-pub const JOURNAL_NEIGHBOURS: u64 = 16;
-/// from this many of them on.
-pub const JOURNAL_NEIGHBOURS_AFTER: u32 = 4;
-/// A mark unused for this many cuts is cleared even though nobody needs its slot.
-pub const JOURNAL_IDLE_CUTS: u64 = 8;
-/// Bytes of state that the replica keeps beside the marks.
-pub const JOURNAL_NOTE: usize = 2048;
+/// The granularity in bytes at which the activity log tracks file content.
+pub const ACTIVITY_LOG_EXTENT: u64 = 4 * 1024 * 1024;
+/// A change that spans more extents than this marks the whole content as dirty.
+pub const ACTIVITY_LOG_EXTENTS_PER_MARK: u64 = 64;
+/// The default number of activity log slots. When they run out, dirty regions are merged into
+/// coarser ones.
+pub const ACTIVITY_LOG_SLOTS: usize = 64 * 1024;
+/// The minimum number of slots. With fewer, there is no capacity left for coarsening.
+pub const ACTIVITY_LOG_SLOTS_MIN: usize = 16;
+/// The maximum number of slots. A higher count on disk is treated as corruption.
+pub const ACTIVITY_LOG_SLOTS_MAX: usize = 1 << 20;
+/// Maximum records per write of the activity log.
+pub const ACTIVITY_LOG_BATCH: usize = 16;
+/// The number of regions activated since the last cut above which neighbouring objects are marked
+/// together (a burst).
+pub const ACTIVITY_LOG_BURST_AFTER: u32 = 1024;
+/// During a burst, a group of 256 objects is marked as a whole after this many activations in it.
+pub const ACTIVITY_LOG_BURST_GROUP: u32 = 4;
+/// During a burst, a region of 4096 objects is marked as a whole after this many of its groups.
+pub const ACTIVITY_LOG_BURST_REGION: u32 = 4;
+/// Writes to the first extents of objects count as a sequential walk if each ID is at most this far
+/// above the previous one.
+pub const ACTIVITY_LOG_WALK_STEP: u64 = 4;
+/// During a burst, marking ahead starts after this many consecutive steps of a sequential walk.
+pub const ACTIVITY_LOG_WALK_AFTER: u32 = 16;
+/// The number of following objects whose first extents are marked ahead.
+pub const ACTIVITY_LOG_WALK_AHEAD: u64 = 15;
+/// The size of an aligned group of objects whose first extents are marked together during a burst
+/// in random order.
+pub const ACTIVITY_LOG_NEIGHBOURS: u64 = 16;
+/// The number of activated first extents in such a group at which the whole group is marked.
+pub const ACTIVITY_LOG_NEIGHBOURS_AFTER: u32 = 4;
+/// A dirty region that is unused for this many cuts is cleared even if its slot is not needed.
+pub const ACTIVITY_LOG_IDLE_CUTS: u64 = 8;
+/// Maximum bytes of replica state stored alongside the activity log.
+pub const ACTIVITY_LOG_NOTE_BYTES: usize = 2048;
 
-// Guards of a replica on a node.
+// Protection of the replicated directory and its mounts.
 
-/// Processes named when a directory is in use: a line for operators, not an inventory.
-pub const HOLDERS: usize = 32;
-/// Descriptors looked at in one process.
+/// Maximum processes listed when a directory is in use. The list is a hint for operators and need
+/// not be complete.
+pub const MAX_LISTED_HOLDERS: usize = 32;
+/// Maximum file descriptors inspected per process.
 pub const HOLDER_DESCRIPTORS: usize = 65_536;
-/// Bytes of one process's table of mappings looked at.
+/// Maximum bytes read from the memory map of one process.
 pub const HOLDER_MAPPINGS: u64 = 8 * 1024 * 1024;
-/// Mounts of killed engines taken off one directory at a start.
+/// Maximum stale mounts of killed engines that are removed from one directory at startup.
 pub const STALE_MOUNTS: usize = 32;
-/// Time a FUSE mount found at a start gets to show that an engine is behind it.
+/// Time within which an existing FUSE mount must respond at startup to count as having a running
+/// engine.
 pub const STALE_PROBE: Duration = Duration::from_secs(2);
-/// Clones of a mounted replica that are kept to put it back when somebody has unmounted it.
+/// Clones of the replica's mount that are held to restore it after an external unmount.
 pub const SPARE_MOUNTS: usize = 2;
-/// Mounts of others over a replicated directory that are given another place, at most.
-pub const ASIDE_MOUNTS: usize = 8;
-/// Mounts of a replica that others took off, whose users are named when the engine ends.
+/// Maximum foreign mounts over a replicated directory that are moved to another path.
+pub const MAX_RELOCATED_MOUNTS: usize = 8;
+/// Maximum externally detached mounts that are remembered, so that their users can be listed when
+/// the engine exits.
 pub const LOST_MOUNTS: usize = 32;
-/// Pauses between attempts to put a mount back, before the engine gives up.
-pub const MOUNT_TRIES: [Duration; 4] = [
+/// Delays between attempts to restore a mount, after which the engine gives up.
+pub const REMOUNT_BACKOFF: [Duration; 4] = [
     Duration::from_millis(1),
     Duration::from_millis(10),
     Duration::from_millis(100),
     Duration::from_secs(1),
 ];
-/// How far back a directory is searched for changes that were made to it directly while its mounts were put back.
-pub const BARE_SPAN: Duration = Duration::from_secs(60);
-/// News for a cluster's daemon that an engine remembers.
-pub const TOLD: usize = 8;
-/// Former generations an identity remembers.
+/// How far back to scan for out-of-band modifications after the directory's mounts had to be
+/// restored.
+pub const UNGUARDED_SCAN_WINDOW: Duration = Duration::from_secs(60);
+/// Maximum events that an engine buffers for the cluster daemon.
+pub const MAX_BUFFERED_EVENTS: usize = 8;
+/// Maximum previous generations stored in an identity.
 pub const IDENTITY_HISTORY: usize = 64;
-/// Intents that came to nothing and are remembered until the next generation. Each needs a lost peer, so there are few.
-pub const IDENTITY_TRIED: usize = 16;
-/// Replaced replicas that are remembered, the latest ones.
+/// Maximum abandoned intents stored until the next generation. Each requires losing the peer, so
+/// there are few.
+pub const IDENTITY_ABANDONED_INTENTS: usize = 16;
+/// Maximum replaced replicas stored in an identity. The most recent ones are kept.
 pub const IDENTITY_REPLACED: usize = 16;
-/// Bytes of an identity or registry file.
+/// Maximum size in bytes of an identity or registry file.
 pub const IDENTITY_FILE: u64 = 64 * 1024;
-/// Clients of one control socket at a time.
+/// Maximum concurrent clients per control socket.
 pub const CONTROL_CLIENTS: usize = 16;
-/// Bytes of one request or response on a control socket.
-pub const CONTROL_LINE: usize = 1024 * 1024;
-/// Silence after which a control client is let go.
-pub const CONTROL_IDLE: Duration = Duration::from_secs(30);
-/// Requests one ring of a connection can hold.
+/// Maximum bytes per request or response on a control socket.
+pub const MAX_CONTROL_LINE: usize = 1024 * 1024;
+/// Idle time after which a control client is disconnected.
+pub const CONTROL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of entries in each io_uring of a connection.
 pub const RING_ENTRIES: u32 = 4;
-/// Bytes of one request to a ring: what the kernel itself takes at most in one call.
+/// Maximum bytes per io_uring request, which is the kernel's limit for one call.
 pub const RING_REQUEST: usize = 0x7fff_f000;
-/// Sealed bytes that wait at most before they are sent, when several operations are sent together.
+/// Maximum encrypted bytes that are buffered when several operations are sent as a batch.
 pub const STREAM_BATCH: usize = 64 * 1024;
 /// Sealed bytes in the send queue at which writers block. The last frame appended may exceed it,
 /// and one batch of the same size may be in transmission.
@@ -184,51 +214,56 @@ pub const SEND_QUEUE_BYTES: usize = 256 * 1024;
 pub const SEND_DELAY: Duration = Duration::from_millis(20);
 /// Batches that one writer sends before it hands the send queue over to its background thread.
 pub const INLINE_SENDS: usize = 4;
-/// Entries of a directory in one frame of a resync.
+/// Maximum directory entries per resync frame.
 pub const RESYNC_NAMES: usize = 512;
-/// Bytes of names and of symbolic links' targets in such a frame: with one entry more, and what describes them,
-/// well below [`FRAME_BODY`].
+/// Maximum bytes of names and symlink targets per resync frame. With one more entry and the
+/// encoding overhead, it is still well below [`FRAME_BODY`].
 pub const RESYNC_NAMES_BYTES: usize = 256 * 1024;
-/// Content that is compared and sent under one hold of the object's lock.
-pub const RESYNC_PIECE: usize = 1024 * 1024;
-/// After so many bytes of one file of a resync the secondary's disk begins with them; the kernel would wait for a tenth of the memory.
-pub const WRITE_BEHIND: u64 = 16 * 1024 * 1024;
-/// Content that one piece of a question covers.
-pub const RESYNC_QUESTION: usize = 4 * RESYNC_PIECE;
-/// Marks in one answer: 16 bytes each, and less than [`FRAME_BODY`] with what describes them.
+/// Bytes of content that are compared and sent per acquisition of the object's lock.
+pub const RESYNC_CHUNK: usize = 1024 * 1024;
+/// During a resync, the secondary starts writeback after this many bytes of one file. The kernel
+/// would otherwise wait until a tenth of memory is dirty.
+pub const RESYNC_WRITEBACK_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum bytes of content covered by one range of a digest query.
+pub const RESYNC_QUERY_BYTES: usize = 4 * RESYNC_CHUNK;
+/// Maximum dirty regions per response. At 16 bytes each plus encoding overhead, they stay below
+/// [`FRAME_BODY`].
 pub const RESYNC_MARKS: usize = 16 * 1024;
-/// Content that is sent without comparing, after as much or half as much that differed: then it is compared again.
-pub const RESYNC_UNASKED: u64 = 256 * 1024 * 1024;
-/// Objects that one question to the secondary covers,
+/// Maximum bytes sent without comparison, after at least half as many were found to differ.
+/// Comparison then resumes.
+pub const RESYNC_MAX_UNCOMPARED: u64 = 256 * 1024 * 1024;
+/// Maximum objects covered by one query to the secondary.
 pub const RESYNC_ROUND: usize = 512;
-/// and bytes of their content.
+/// Maximum bytes of content covered by one query to the secondary.
 pub const RESYNC_ROUND_BYTES: u64 = 8 * 1024 * 1024;
-/// Questions about content that are asked ahead: their answers come while content is being sent.
-pub const RESYNC_AHEAD: usize = 2;
-/// Runs of ids in one answer about what was made anew.
-pub const RESYNC_MADE: usize = 8 * 1024;
-/// How often an object can fail to take an operation in one session before the session ends.
-pub const RESYNC_DOUBTS: u32 = 3;
-/// A resync in which for this long nothing is acknowledged, sent or done has to begin anew.
-pub const RESYNC_STUCK: Duration = Duration::from_secs(30);
-/// Pause before a resync that was stuck twice is tried again.
-pub const RESYNC_STUCK_PAUSE: Duration = Duration::from_secs(60);
-/// Bytes of a resync in flight, beyond what one hold of a lock brings (a piece of content, all names of a
-/// directory): the application's operations wait behind them.
+/// The number of pipelined content queries. Their responses arrive while content is being sent.
+pub const RESYNC_PIPELINE_DEPTH: usize = 2;
+/// Maximum ID ranges in one response that lists recreated objects.
+pub const RESYNC_CREATED_RANGES: usize = 8 * 1024;
+/// How often an operation may fail to apply to one object before the session is closed.
+pub const RESYNC_MAX_OBJECT_FAILURES: u32 = 3;
+/// A resync is restarted if nothing is acknowledged, sent or processed for this long.
+pub const RESYNC_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before retrying a resync that has stalled twice.
+pub const RESYNC_STALL_BACKOFF: Duration = Duration::from_secs(60);
+/// Maximum resync bytes in flight. Application operations queue behind them.
+///
+/// The data produced under one lock acquisition (a chunk of content, or all names of a directory)
+/// may exceed the window.
 pub const RESYNC_WINDOW: usize = 4 * 1024 * 1024;
-/// Bytes of what describes objects in one answer of a verify; and of names.
-pub const VERIFY_ANSWER: usize = 256 * 1024;
-/// Names of directories that one such answer digests: so many, and it ends with the directory that passes them.
+/// Maximum bytes of object details, or of names, in one verify response.
+pub const VERIFY_RESPONSE_BYTES: usize = 256 * 1024;
+/// A verify response ends with the directory that brings the number of hashed names to this limit.
 pub const VERIFY_NAMES: usize = 64 * 1024;
-/// Holes from this size on are asked about as such instead of by the digests of their blocks.
+/// Holes of at least this many bytes are compared as holes instead of by block digests.
 pub const VERIFY_HOLE: u64 = 1024 * 1024;
-/// Differences that a verify lists; all are counted.
+/// Maximum differences that a verify lists. All differences are counted.
 pub const VERIFY_LISTED: usize = 1000;
-/// Bytes of paths and ranges that the list may take: less than [`CONTROL_LINE`] as JSON.
+/// Maximum bytes of paths and ranges in that list. As JSON, it stays below [`MAX_CONTROL_LINE`].
 pub const VERIFY_LISTED_BYTES: usize = 256 * 1024;
-/// Ranges listed of one file.
+/// Maximum ranges listed per file.
 pub const VERIFY_RANGES: usize = 64;
-/// Marks that a repair makes; where more would be needed everything is compared.
+/// Maximum dirty regions that a repair creates. If more are needed, everything is compared.
 pub const VERIFY_MARKS: usize = 16 * 1024;
 /// Maximum encoded size of the objects and names that one conflict copy request lists. Beyond it,
 /// the whole replica is preserved.
@@ -237,41 +272,44 @@ pub const VERIFY_SELECTION_BYTES: usize = 768 * 1024;
 /// restarts the session and interrupts an attempt.
 pub const VERIFY_RECHECKS: usize = 5;
 /// How long a repair waits for the pair to be in sync again.
-pub const VERIFY_REPAIR: Duration = Duration::from_secs(24 * 3600);
+pub const VERIFY_REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Alignment of direct reads, in memory and in the file.
 pub const DIRECT_ALIGN: usize = 4096;
-/// Threads of the secondary that flush.
+/// The number of flush threads on the secondary.
 pub const APPLY_FLUSHERS: usize = 4;
-/// Time to reach the secondary.
+/// Timeout for connecting to the secondary.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for a handshake.
+/// Timeout for a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections of a receiver that have not proved anything yet, at a time.
-pub const ACCEPT_AT_ONCE: usize = 32;
-/// Of them, from one address: both connections of a primary, on several networks, and what is left of its last attempt.
-pub const ACCEPT_OF_ONE: usize = 8;
-/// First pause before the secondary is tried again; it doubles,
-pub const RECONNECT_FIRST: Duration = Duration::from_millis(100);
-/// up to this.
-pub const RECONNECT_MOST: Duration = Duration::from_secs(5);
-/// A resync that is tried again after it failed is told when it lasts this long.
-pub const RETRY_IS_NEWS: Duration = Duration::from_secs(2);
-/// How long a start waits for a receiver that still has another session open.
-pub const BUSY_PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum concurrent unauthenticated connections to a receiver.
+pub const MAX_UNAUTHENTICATED: usize = 32;
+/// Maximum unauthenticated connections from one address. It covers both connections of a primary on
+/// several networks, plus leftovers of its previous attempt.
+pub const MAX_UNAUTHENTICATED_PER_SOURCE: usize = 8;
+/// Initial delay before reconnecting to the secondary. It doubles with each attempt.
+pub const RECONNECT_MIN_DELAY: Duration = Duration::from_millis(100);
+/// Maximum delay before reconnecting to the secondary.
+pub const RECONNECT_MAX_DELAY: Duration = Duration::from_secs(5);
+/// A resync that is retried after a failure is reported only once it has run this long.
+pub const RETRY_REPORT_DELAY: Duration = Duration::from_secs(2);
+/// How long a starting primary waits for a receiver that still has another session open.
+pub const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping primary waits for the secondary's disk.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often both disks are flushed so that change tracking can be trimmed.
-pub const CHECKPOINT_EVERY: Duration = Duration::from_secs(30);
-/// The secondary's receiving thread flushes by itself while flushes take no longer than this (microseconds).
+pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
+/// The secondary's receive thread runs flushes inline as long as they take at most this many
+/// microseconds.
 pub const INLINE_FLUSH_US: u64 = 2_000;
-/// Flushes for which it does not after operations had to wait behind one.
+/// The number of flushes for which inline flushing is disabled after it has delayed other
+/// operations.
 pub const INLINE_FLUSH_PAUSE: u32 = 64;
-/// How long a checkpoint waits for what was under way when it began.
-pub const CHECKPOINT_NUMBERS: Duration = Duration::from_millis(500);
-/// How long a checkpoint waits for the secondary's disk before it is given up until the next one.
-pub const CHECKPOINT_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a checkpoint waits for operations in progress to get their sequence numbers.
+pub const CHECKPOINT_SEQUENCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a checkpoint waits for the secondary's disk before it is skipped.
+pub const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `sync` waits for the secondary's disk.
-pub const SYNC_PATIENCE: Duration = Duration::from_secs(300);
+pub const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval at which the dirty pages of shared mappings are written back.
 pub const WRITEBACK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest and longest delay before the periodic writeback helper is restarted.
@@ -281,75 +319,83 @@ pub const WRITEBACK_RESTART_BACKOFF: (Duration, Duration) =
 pub const WRITEBACK_ERROR_BYTES: u64 = 1024;
 /// How long a forced unmount waits for the writeback of mappings that are still in use.
 pub const FORCED_WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Paths that a look for changes underneath names.
-pub const UNDERNEATH_PATHS: usize = 20;
+/// Maximum paths listed by a scan for out-of-band modifications.
+pub const OUT_OF_BAND_PATHS: usize = 20;
 /// Time for which an incremental resync waits for the scan for out-of-band modifications.
 pub const OUT_OF_BAND_GRACE: Duration = Duration::from_secs(1);
 /// Ranges of unmodified objects in one request: at most 19 bytes each, below [`FRAME_BODY`].
 pub const OUT_OF_BAND_RANGES: usize = 48 * 1024;
-/// Objects that an estimate counts.
+/// Maximum objects counted for an estimate.
 pub const ESTIMATE_OBJECTS: usize = 1_000_000;
-/// Kept trees may take one part in this many of the free space at the time.
-pub const KEPT_SHARE: u64 = 2;
+/// Conflict copies may use at most the current free space divided by this number.
+pub const CONFLICT_COPY_SPACE_DIVISOR: u64 = 2;
 /// A failed conflict copy is attempted again after this multiple of the time that it took.
 pub const CONFLICT_COPY_BACKOFF: u32 = 20;
 /// It is attempted sooner if the free space has grown by this many bytes.
 pub const CONFLICT_COPY_RETRY_SPACE: u64 = 1 << 20;
-/// Bytes of a kept tree's manifest.
-pub const KEPT_MANIFEST: u64 = 1024 * 1024;
-/// Trees that may be kept one after the other before a directory is empty: more only while somebody writes into it.
-pub const KEPT_SETTLE: usize = 8;
-/// Bytes of a whole tree that are copied rather than kept by changes only, where blocks cannot be shared: the other node has no
-/// second copy meanwhile, some minutes on a disk of 200 MB/s.
-pub const KEPT_COPY: u64 = 32 << 30;
-/// Bytes that are copied at a time where the kernel does not do it.
-pub const KEPT_PIECE: usize = 1 << 20;
-/// Kept trees of which the other node is told: the newest.
-pub const KEPT_TOLD: usize = 16;
-/// Files of a tree that are named as its newest.
+/// Maximum size in bytes of a conflict copy's manifest.
+pub const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
+/// Maximum consecutive conflict copies taken to empty a directory. More are needed only while a
+/// process keeps writing to it.
+pub const CONFLICT_COPY_MAX_PASSES: usize = 8;
+/// Without reflinks, a tree of up to this many bytes is copied completely. Of a larger tree, only
+/// the changes are preserved.
+///
+/// The other node has no redundancy during the copy, which takes a few minutes at 200 MB/s.
+pub const CONFLICT_COPY_MAX_FULL_BYTES: u64 = 32 << 30;
+/// Buffer size in bytes for copies that the kernel cannot perform itself.
+pub const CONFLICT_COPY_CHUNK: usize = 1 << 20;
+/// Maximum conflict copies reported to the peer. The newest are reported.
+pub const MAX_REPORTED_CONFLICT_COPIES: usize = 16;
+/// The number of most recently modified files that are listed for a tree.
 pub const NEWEST_FILES: usize = 5;
-/// Characters of the path of each.
-pub const NEWEST_NAME: usize = 120;
-/// Directories named in a manifest.
-pub const KEPT_DIRECTORIES: usize = 1000;
+/// Maximum characters in the path of each of those files.
+pub const NEWEST_PATH_CHARS: usize = 120;
+/// Maximum directories listed in a manifest.
+pub const MAX_MANIFEST_DIRECTORIES: usize = 1000;
 
-/// Bytes of one record of the undo log without saved content: all extended attributes of an object, as Linux bounds them.
-pub const CONSISTENT_BODY: usize = 8 * 1024 * 1024;
-/// Names, attributes and pieces of content that are saved before the last consistent state is given up: what is
-/// remembered of each takes memory.
-pub const CONSISTENT_RECORDS: usize = 1_000_000;
-/// Content is saved in blocks of this size.
-pub const CONSISTENT_BLOCK: u64 = 4096;
-/// Saved content that waits at most for a flush.
-pub const CONSISTENT_BATCH: u64 = 8 * 1024 * 1024;
-/// Bytes that are saved at most ahead of changes that come one after the other.
-pub const CONSISTENT_AHEAD: u64 = 16 * 1024 * 1024;
-/// A torn end of the undo log is shorter than this.
-pub const CONSISTENT_TORN: u64 = 64 * 1024 * 1024;
+/// Maximum bytes of an undo log record, excluding saved content. It fits all extended attributes of
+/// an object within Linux's limits.
+pub const SNAPSHOT_RECORD_BYTES: usize = 8 * 1024 * 1024;
+/// Maximum names, attributes and content chunks saved before the pre-resync snapshot is abandoned.
+/// Each needs an index entry in memory.
+pub const SNAPSHOT_MAX_RECORDS: usize = 1_000_000;
+/// The block size in bytes in which the pre-resync snapshot saves content.
+pub const SNAPSHOT_BLOCK: u64 = 4096;
+/// Maximum bytes of saved content awaiting a flush.
+pub const SNAPSHOT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
+/// Maximum bytes saved ahead of sequential changes.
+pub const SNAPSHOT_SAVE_AHEAD: u64 = 16 * 1024 * 1024;
+/// Upper bound in bytes on the torn tail of the undo log.
+pub const SNAPSHOT_MAX_TORN_TAIL: u64 = 64 * 1024 * 1024;
 
-// The table of objects.
+// The object table.
 
-/// Objects kept in memory although they are on disk, soft: twice as many at most, beyond what the kernel holds.
+/// Soft limit on cached objects that are also on disk. The cache holds at most twice as many, plus
+/// those that the kernel references.
 pub const OBJECTS_IN_MEMORY: usize = 128 * 1024;
-/// Changes of the table that wait in memory before they are written (not flushed) at the next chance;
+/// The number of pending table changes at which they are written (not flushed) at the next
+/// opportunity.
 pub const OBJECTS_PENDING: usize = 16 * 1024;
-/// beyond this many, whoever makes the next one writes them.
-pub const OBJECTS_PENDING_MOST: usize = 64 * 1024;
-/// Cache of the table's database, in bytes.
+/// The number of pending table changes above which the thread that adds another writes them itself.
+pub const OBJECTS_PENDING_MAX: usize = 64 * 1024;
+/// Cache size of the table's database, in bytes.
 pub const OBJECTS_CACHE: usize = 16 * 1024 * 1024;
-/// Room on disk that the database holds beyond its end, in bytes.
-pub const OBJECTS_ROOM: u64 = 1024 * 1024;
-/// Ids in a range up to which they are looked up one by one instead of walking all that is in memory.
+/// Bytes preallocated beyond the end of the database file.
+pub const OBJECTS_PREALLOCATION: u64 = 1024 * 1024;
+/// ID ranges up to this size are looked up individually instead of by scanning the whole cache.
 pub const OBJECTS_RANGE: u64 = 8 * 1024;
 
-/// How long the end of a session is waited for when another history begins: what it applies at that moment may be a large
-/// write to a slow disk.
-pub const SEAL_PATIENCE: Duration = Duration::from_secs(20);
-/// Longest wait of one question for news of an engine.
-pub const WATCH_MOST: Duration = Duration::from_secs(60);
+/// How long to wait for a session to close when another history starts. The session may be applying
+/// a large write to a slow disk.
+pub const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum duration of one long poll for engine events.
+pub const MAX_WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between attempts to leave a directory that is in use, at first and at most: whoever is asked to go is mostly gone soon.
-pub const LEAVE_LOOK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
-/// After an unmount, how long the end of the kernel's session is waited for before copies of the mount are looked for: the
-/// last requests are answered within it.
-pub const COPIES_PATIENCE: Duration = Duration::from_millis(200);
+/// Initial and maximum delay between attempts to unmount a busy directory. Processes that were
+/// asked to exit usually do so quickly.
+pub const UNMOUNT_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(5), Duration::from_millis(200));
+/// After an unmount, how long to wait for the FUSE session to end before searching for copies of
+/// the mount. The last requests complete within this time.
+pub const FUSE_SESSION_END_TIMEOUT: Duration = Duration::from_millis(200);

@@ -1,11 +1,12 @@
-//! Operations: what travels is the outcome on the primary, never the request.
+//! Replicated operations and bulk queries. An operation carries the outcome on the primary, never
+//! the application's request.
 
-use crate::id::{ObjectId, Stamp};
+use crate::id::{ObjectId, Timestamp};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Kinds of frames. The numbers are the wire format (docs/wire.md).
+/// Frame kinds. The numbers are part of the wire format (docs/wire.md).
 pub mod kind {
-    #![allow(missing_docs, reason = "the names are the operations")]
+    #![allow(missing_docs, reason = "the names describe the operations")]
     pub const WRITE: u8 = 1;
     pub const FALLOCATE: u8 = 3;
     pub const CREATE: u8 = 4;
@@ -16,163 +17,168 @@ pub mod kind {
     pub const SETXATTR: u8 = 9;
     pub const REMOVEXATTR: u8 = 10;
     pub const FLAGS: u8 = 11;
-    /// Flush one object to stable storage.
+    /// Flushes one object to stable storage.
     pub const FSYNC: u8 = 12;
-    /// Flush everything to stable storage.
+    /// Flushes everything to stable storage.
     pub const SYNC_ALL: u8 = 13;
-    /// The primary leaves cleanly.
+    /// Announces a clean shutdown of the primary.
     pub const LEAVE: u8 = 14;
-    /// Names of one directory during a resync.
+    /// Carries the entries of one directory during a resync.
     pub const SYNC_NAMES: u8 = 30;
-    /// Take an object out of a known directory: it moved to one that is not known yet.
+    /// Removes an object from an in-sync directory and parks it, because it moved to a directory
+    /// that is not in sync yet.
     pub const PARK: u8 = 31;
-    /// Put an object into a known directory, whether it is known or not.
+    /// Puts an object into an in-sync directory, whether or not the object itself is in sync.
     pub const PLACE: u8 = 32;
-    /// Every name is in place: what is still parked goes.
+    /// Deletes all objects that are still parked, once every name is in place.
     pub const SYNC_PURGE: u8 = 33;
-    /// Attributes and extended attributes of one object.
+    /// Carries the attributes and extended attributes of one object.
     pub const SYNC_META: u8 = 34;
-    /// Both replicas are equal from here on.
+    /// Ends the resync. Both replicas are equal from this point on.
     pub const SYNC_DONE: u8 = 35;
-    /// An object is gone on the primary: nothing of it will be sent.
+    /// Reports that an object no longer exists on the primary, so none of its content will be sent.
     pub const SYNC_GONE: u8 = 36;
-    /// What follows waits for operation `offset` of the engine that the body names; no operation, no sequence number.
+    /// Makes later frames wait for operation `offset` of the engine named in the body. It is not an
+    /// operation and has no sequence number.
     pub const AFTER: u8 = 59;
-    /// Keeps the connection alive; no operation, no sequence number.
+    /// A keepalive. It is not an operation and has no sequence number.
     pub const PING: u8 = 60;
-    /// Secondary to primary: what has been applied and what is on stable storage.
+    /// From the secondary: reports which operations are applied and which are on stable storage.
     pub const ACK: u8 = 61;
-    /// Secondary to primary: an operation failed here; the session ends.
+    /// From the secondary: reports that an operation failed, which closes the session.
     pub const FAILED: u8 = 62;
-    /// Bulk: which content of these objects does the secondary have?
+    /// On the bulk connection: a query to the secondary.
     pub const QUERY: u8 = 70;
-    /// Bulk: the answer.
+    /// On the bulk connection: the response to a query.
     pub const ANSWER: u8 = 71;
 }
 
-/// In `aux` of an ACK: this node has heard nothing since its last words, although they arrived.
-pub const UNHEARD: u32 = 1;
-/// WRITE: more frames of the same operation follow. SYNC_NAMES: more parts of the same directory follow, each
-/// an operation of its own.
+/// In `aux` of an ACK: the sender has received nothing since its last message, although that
+/// message was delivered.
+pub const NOTHING_RECEIVED: u32 = 1;
+/// For WRITE, more frames of the same operation follow. For SYNC_NAMES, more parts of the same
+/// directory follow, each as a separate operation.
 pub const MORE: u8 = 1;
-/// UNLINK: the name is a directory's. FSYNC: data only is enough.
+/// For UNLINK, the name refers to a directory. For FSYNC, `fdatasync` is sufficient.
 pub const VARIANT: u8 = 2;
-/// The operation is acknowledged only from stable storage.
+/// The operation is acknowledged only once it is on stable storage.
 pub const STABLE: u8 = 4;
-/// SYNC_NAMES: first part of a directory.
+/// For SYNC_NAMES, this is the first part of a directory.
 pub const FIRST: u8 = 8;
-/// Nobody waits for its acknowledgement.
-pub const AHEAD: u8 = 16;
+/// No request is waiting for this operation's acknowledgement.
+pub const NO_WAITER: u8 = 16;
 
-/// One operation on its way out.
+/// An outgoing operation.
 pub struct Op<'a> {
     /// One of [`kind`].
     pub kind: u8,
     /// [`VARIANT`], [`STABLE`], and for SYNC_NAMES [`FIRST`] and [`MORE`].
     pub flags: u8,
-    /// The object it changes (the new one for CREATE).
+    /// The object that is changed, or the new object for CREATE.
     pub object: ObjectId,
-    /// File offset where there is one.
+    /// The file offset, if the operation has one.
     pub offset: u64,
-    /// Outcome: modification time of the object.
-    pub mtime: Stamp,
-    /// FALLOCATE: mode. SETATTR: which fields count.
+    /// The object's modification time after the operation.
+    pub mtime: Timestamp,
+    /// The mode for FALLOCATE, or the mask of valid fields for SETATTR.
     pub aux: u32,
-    /// The rest of the outcome.
+    /// The encoded remainder of the outcome.
     pub body: Vec<u8>,
     /// Raw data.
     pub payload: &'a [u8],
 }
 
 impl<'a> Op<'a> {
-    /// An operation without body and payload.
+    /// Creates an operation without body or payload.
     pub fn new(kind: u8, object: ObjectId) -> Op<'a> {
         Op {
             kind,
             flags: 0,
             object,
             offset: 0,
-            mtime: Stamp::default(),
+            mtime: Timestamp::default(),
             aux: 0,
             body: Vec::new(),
             payload: &[],
         }
     }
 
-    /// Bytes of its outcome, with what describes it.
+    /// Returns the size in bytes of the header, body and payload.
     pub fn size(&self) -> u64 {
         (size_of::<crate::wire::Header>() + self.body.len() + self.payload.len()) as u64
     }
 
-    /// With a body.
+    /// Sets the body.
     pub fn body<T: Serialize>(mut self, body: &T) -> Op<'a> {
         self.body = encode(body);
         self
     }
 
-    /// With the modification time of the outcome.
-    pub fn mtime(mut self, mtime: Stamp) -> Op<'a> {
+    /// Sets the resulting modification time.
+    pub fn mtime(mut self, mtime: Timestamp) -> Op<'a> {
         self.mtime = mtime;
         self
     }
 }
 
-/// Encodes a body.
+/// Encodes a frame body as MessagePack.
 pub fn encode<T: Serialize>(body: &T) -> Vec<u8> {
     rmp_serde::to_vec(body).expect("bodies are plain structures and always encode")
 }
 
-/// Decodes a body.
+/// Decodes a MessagePack frame body.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    rmp_serde::from_slice(body).map_err(|why| why.to_string())
+    rmp_serde::from_slice(body).map_err(|err| err.to_string())
 }
 
-/// A name or other bytes that are not text.
+/// A file name or other byte string that need not be UTF-8.
 pub type Bytes = serde_bytes::ByteBuf;
 
-/// CREATE, PLACE, and each entry of SYNC_NAMES.
+/// The body of CREATE and PLACE, and an entry of SYNC_NAMES.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Create {
-    /// Directory.
+    /// The parent directory.
     pub parent: ObjectId,
     pub name: Bytes,
-    /// Mode and umask as the caller asked, so that default ACLs come out the same.
-    pub asked: (u32, u32),
-    /// Type and mode it got.
+    /// The mode and umask that the caller requested, so that default ACLs yield the same result.
+    #[serde(rename = "asked")]
+    pub requested_mode: (u32, u32),
+    /// The resulting file type and mode.
     pub mode: u32,
-    /// Owner it got.
+    /// The resulting owner.
     pub uid: u32,
-    /// Group it got.
+    /// The resulting group.
     pub gid: u32,
     /// Device number.
     pub rdev: u64,
     /// Target of a symbolic link.
     pub target: Option<Bytes>,
-    /// Modification time of the directory after it.
-    pub parent_mtime: Stamp,
+    /// The parent's modification time after the operation.
+    pub parent_mtime: Timestamp,
 }
 
-/// LINK, UNLINK and PARK.
+/// The body of LINK, UNLINK and PARK.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Name {
-    /// Directory.
+    /// The parent directory.
     pub parent: ObjectId,
     pub name: Bytes,
-    /// Modification time of the directory after it.
-    pub parent_mtime: Stamp,
+    /// The parent's modification time after the operation.
+    pub parent_mtime: Timestamp,
 }
 
-/// RENAME. `flags` as in renameat2(2).
+/// The body of RENAME.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Rename {
     pub from: Name,
-    /// To.
+    /// The destination.
     pub to: Name,
-    /// NOREPLACE (1), EXCHANGE (2), WHITEOUT (4): then a CREATE follows that tells the id of what is left behind.
+    /// The flags of renameat2(2): NOREPLACE (1), EXCHANGE (2) or WHITEOUT (4). After WHITEOUT, a
+    /// CREATE follows with the ID of the whiteout.
     pub flags: u32,
 }
 
-/// SETATTR: fields whose bit is not set in `aux` do not count.
+/// The body of SETATTR. Fields whose bit is not set in `aux` are ignored.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SetAttr {
     /// New size.
@@ -189,42 +195,42 @@ pub struct SetAttr {
 pub const ATTR_SIZE: u32 = 1;
 /// SETATTR `aux`: permission bits, owner and group are given.
 pub const ATTR_OWNER_MODE: u32 = 2;
-/// SETATTR `aux`: the modification time was set by the application: write it at once.
+/// SETATTR `aux`: the application set the modification time, so it must be written immediately.
 pub const ATTR_MTIME: u32 = 4;
 
-/// FALLOCATE.
+/// The body of FALLOCATE.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Fallocate {
-    /// Bytes from the header's offset.
+    /// The length in bytes, starting at the offset in the header.
     pub length: u64,
 }
 
-/// SETXATTR and REMOVEXATTR; the value is the payload.
+/// The body of SETXATTR and REMOVEXATTR. The value is sent as the payload.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Xattr {
     /// Name of the attribute.
     pub name: Bytes,
-    /// Permission bits after it (an ACL changes them).
+    /// The permission bits after the operation. Setting an ACL changes them.
     pub mode: u32,
 }
 
-/// FLAGS: one of the two inode flag calls.
+/// The body of FLAGS: one of the two inode flag ioctls.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Flags {
     /// `FS_IOC_SETFLAGS` or `FS_IOC_FSSETXATTR`.
     pub call: u32,
-    /// Its structure.
+    /// The ioctl's argument structure.
     pub data: Bytes,
 }
 
-/// SYNC_NAMES: part of a directory; without [`MORE`] it is the last part.
+/// The body of SYNC_NAMES: one part of a directory. The last part lacks [`MORE`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SyncNames {
-    /// Entries with the ids of the objects.
+    /// The entries with their object IDs.
     pub entries: Vec<(ObjectId, Create)>,
 }
 
-/// SYNC_META.
+/// The body of SYNC_META.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SyncMeta {
     /// Type and mode.
@@ -237,62 +243,67 @@ pub struct SyncMeta {
     pub size: Option<u64>,
     /// All extended attributes.
     pub xattrs: Vec<(Bytes, Bytes)>,
-    /// `FS_IOC_GETFLAGS`, where the file system has them.
+    /// The result of `FS_IOC_GETFLAGS`, or `None` if the file system has no inode flags.
     pub flags: Option<u32>,
 }
 
-/// QUERY.
+/// The body of QUERY.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Query {
-    /// Matches the answer.
+    /// Correlates the query with its response.
     pub number: u64,
-    /// What is asked.
-    pub question: Question,
+    /// The requested information or action.
+    #[serde(rename = "question")]
+    pub request: QueryRequest,
 }
 
-/// What a primary asks its secondary.
+/// A request from the primary to its secondary.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Question {
-    /// Digests of content.
+pub enum QueryRequest {
+    /// Requests content digests.
     Digests {
-        /// Size of a block: [`crate::limits::COMPARE_BLOCK`] or [`crate::limits::COMPARE_FINE`].
+        /// The block size: [`crate::limits::COMPARE_BLOCK`] or [`crate::limits::COMPARE_FINE`].
         block: u32,
-        /// Object, offset, length.
-        pieces: Vec<(ObjectId, u64, u32)>,
+        /// The ranges to hash, as object, offset and length.
+        #[serde(rename = "pieces")]
+        ranges: Vec<(ObjectId, u64, u32)>,
     },
-    /// Size and modification time of these files.
+    /// Requests the size and modification time of these files.
     Stats(Vec<ObjectId>),
-    /// The marks of the secondary's own dirty log, from this one on.
+    /// Requests the dirty regions of the secondary's activity log, starting at this index.
     Marks(u64),
-    /// The objects that this session's resync had to make anew, or of which it cannot say what is in them, since
-    /// the last time this was asked.
-    Made,
+    /// Requests the objects that this session's resync has recreated, or whose content is
+    /// uncertain, since the previous such request.
+    #[serde(rename = "Made")]
+    Created,
     /// Requests a conflict copy before the resync, because the primary was modified out of band.
     PreserveModified {
         /// Identifies the request when a later session repeats it.
-        request: Stamp,
+        request: Timestamp,
         /// The objects that need no copy, as sorted, inclusive ranges.
         unmodified: Vec<(ObjectId, ObjectId)>,
     },
-    /// Everything of these objects but their content, for `verify`. The answer may end early: the rest is asked again.
+    /// Requests the metadata of these objects, for `verify`. The response may be partial, in which
+    /// case the rest is requested again.
     Details(Vec<ObjectId>),
-    /// Names in a directory that sort behind `after`, for `verify`.
+    /// Requests the entries of a directory that sort after `after`, for `verify`.
     Entries {
-        /// Directory.
+        /// The directory to list.
         dir: ObjectId,
-        /// Empty for the beginning.
+        /// The last name received, or empty to start at the beginning.
         after: Bytes,
     },
-    /// As `Digests`, for `verify`.
+    /// Like `Digests`, for `verify`.
     Blocks {
-        /// From the disk, not from the page cache.
+        /// Whether to read from the disk, bypassing the page cache.
         direct: bool,
         /// As in `Digests`.
         block: u32,
         /// As in `Digests`.
-        pieces: Vec<(ObjectId, u64, u32)>,
+        #[serde(rename = "pieces")]
+        ranges: Vec<(ObjectId, u64, u32)>,
     },
-    /// Where data begins in a file, from an offset on, for `verify`.
+    /// Requests the offset of the first data in a file at or after the given offset, for `verify`.
     Data(ObjectId, u64),
     /// Saves the secondary's version of the selected objects as a conflict copy.
     Preserve(Selection),
@@ -354,63 +365,68 @@ pub struct PreserveError {
     pub reason: String,
 }
 
-/// ANSWER.
+/// The body of ANSWER.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Answer {
-    /// Of the query.
+pub struct QueryResponse {
+    /// The number of the query.
     pub number: u64,
-    /// What the secondary says.
-    pub said: Said,
+    /// The secondary's result.
+    #[serde(rename = "said")]
+    pub result: QueryResult,
 }
 
-/// For each piece the size of the object there and the digests of its blocks ([`crate::resync::digest::pack`]); none where the
-/// secondary has nothing in that piece.
+/// For each requested range, the object's size on the secondary and the packed block digests
+/// ([`crate::resync::digest::pack`]). There are no digests if the secondary has no data in the
+/// range.
 pub type Digests = Vec<(u64, Bytes)>;
 
-/// Objects with neighbouring ids.
+/// A range of consecutive objects that the secondary created during a resync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Made {
+pub struct CreatedRange {
     pub first: ObjectId,
     pub last: ObjectId,
-    /// They are empty: no data, no names. Otherwise they may hold anything.
+    /// Whether the objects have no data and no entries. Otherwise their content is unknown.
     pub empty: bool,
 }
 
-/// Answers, in the order of [`Question`].
+/// The result of a [`QueryRequest`]. The variants are in the same order.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Said {
+pub enum QueryResult {
     /// See [`Digests`].
     Digests(Digests),
-    /// None where the secondary has no such file.
-    Stats(Vec<Option<(u64, Stamp)>>),
-    /// Part of the secondary's marks.
+    /// An element is `None` if the secondary has no such file.
+    Stats(Vec<Option<(u64, Timestamp)>>),
+    /// One page of the secondary's dirty regions.
     Marks {
-        /// As [`crate::activity_log::MarkKey`] has them.
+        /// The regions, encoded as in [`crate::activity_log::RegionKey`].
         keys: Vec<(u64, u64)>,
-        /// Objects above may differ in everything.
-        birth_floor: ObjectId,
-        /// More follow.
+        /// The ID high-water mark. Objects above it may differ in every respect.
+        #[serde(rename = "birth_floor")]
+        id_high_water_mark: ObjectId,
+        /// Whether more pages follow.
         more: bool,
     },
-    /// What has to be sent from the beginning. Full answers are followed by another one to the same question.
-    Made(Vec<Made>),
+    /// The objects that must be sent from the beginning. After a full response, the primary repeats
+    /// the request.
+    #[serde(rename = "Made")]
+    Created(Vec<CreatedRange>),
     /// Sent after the conflict copy is flushed, or with the reason for its failure.
     PreservedModified(Result<(), String>),
-    /// None for an object that is not there.
-    Details(Vec<Option<Detail>>),
-    /// None where there is no such directory.
+    /// An element is `None` if the object does not exist.
+    Details(Vec<Option<ObjectDetails>>),
+    /// `None` if the directory does not exist.
     Entries(Option<Entries>),
-    /// As `Digests`.
+    /// Like `Digests`.
     Blocks(Digests),
-    /// None where there is only a hole, or no such file.
+    /// `None` if only a hole follows or the file does not exist.
     Data(Option<u64>),
     /// Sent after the conflict copy is flushed; `None` if none of the selected objects exists.
     Preserved(Result<Option<Preserved>, PreserveError>),
 }
 
-/// Everything of one object that has to be equal, but its content.
+/// All metadata of one object that must be equal on both replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Detail {
+pub struct ObjectDetails {
     /// Type and mode.
     pub mode: u32,
     /// Owner.
@@ -419,32 +435,32 @@ pub struct Detail {
     pub gid: u32,
     /// Size, for files.
     pub size: Option<u64>,
-    /// Modification time, the decided one where it is not written yet.
-    pub mtime: Stamp,
+    /// The modification time, including an update that is still only in memory.
+    pub mtime: Timestamp,
     /// Device number, for devices.
     pub rdev: u64,
     /// Target of a symbolic link.
     pub target: Option<Bytes>,
-    /// Extended attributes by name, with the beginning of BLAKE3 of their values.
+    /// The extended attributes by name, each with a truncated BLAKE3 hash of its value.
     pub xattrs: Vec<(Bytes, [u8; 16])>,
-    /// Inode flags, where there are some.
+    /// The inode flags, if any.
     pub flags: Option<u32>,
-    /// Of a directory, the digest of its names and what they are.
+    /// For a directory, the digest of its names and the objects that they refer to.
     pub names: Option<[u8; 16]>,
 }
 
-/// Part of a directory, sorted by name.
+/// One page of a directory, sorted by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entries {
-    /// Names, and the objects that they are; 0 for what is in no table.
+    /// The names with their object IDs. The ID is 0 for an object that is not in the object table.
     pub entries: Vec<(Bytes, ObjectId)>,
-    /// More follow.
+    /// Whether more pages follow.
     pub more: bool,
 }
 
-/// FAILED.
+/// The body of FAILED.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Failed {
-    /// In words, for the operator of the primary.
+    /// The explanation for the operator of the primary.
     pub reason: String,
 }

@@ -1,36 +1,49 @@
-//! What a panic comes to. A thread that is gone while its process lives on is worse than a dead process: requests wait for
-//! ever, `status` says that all is well, and the other node has no reason to act. So a panic ends its process at once, as a
-//! `kill -9` does, which everything here is made for: the mount answers with errors, the session is over, the other side goes on.
+//! The panic policy.
 //!
-//! Two kinds are contained instead, because the end of the process would be worse: a library that stumbles over damaged data
-//! (it would again at every start), and one question of a stranger over HTTP (he would ask again).
+//! A process that has lost a thread is worse than a dead process: requests hang forever, `status`
+//! reports no problem, and the peer has no reason to act. A panic therefore terminates the process
+//! immediately, like `kill -9`, which the whole design tolerates: the mount returns errors, the
+//! session closes and the peer continues.
+//!
+//! Two kinds of panic are contained instead, because terminating would be worse: a library that
+//! panics on corrupt data (it would do so again at every start), and the handler of an
+//! unauthenticated HTTP request (the client could repeat it).
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::time::Duration;
 
-/// How long the last words may take: nobody may be reading them, and the disk of the log may be the very reason.
-const LAST_WORDS: Duration = Duration::from_millis(200);
-/// Bytes of them: a pipe takes so many at once or none.
-const WORDS_MOST: usize = 4096;
+/// Timeout for writing the panic message. Standard error may have no reader, or the log's disk may
+/// be the cause of the panic.
+const MESSAGE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum bytes of the panic message. A pipe accepts this many atomically.
+const MAX_MESSAGE_BYTES: usize = 4096;
 
 thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From now on a panic in whatever thread ends this process, with one line on stderr and the exit code of a failure.
-pub fn end_the_process() {
+/// Installs a hook that makes a panic on any thread print one line to standard error and exit the
+/// process with code 1, unless the panic is contained.
+pub fn install_exit_hook() {
     std::panic::set_hook(Box::new(|panic| {
         let contained = is_contained();
-        say(words(panic, std::thread::current().name(), contained));
+        write_message(format_message(
+            panic,
+            std::thread::current().name(),
+            contained,
+        ));
         if !contained {
-            // No core: it would hold the keys, and the mount and the session until it is written.
+            // Avoid a core dump. It would contain the keys, and the mount and the session would
+            // stay open until it is written.
             crate::sys::exit_now(1);
         }
     }));
 }
 
-/// Runs `work`; none if it panicked, which does not end the process. For what leaves nothing half done that others use.
+/// Runs `work` and returns `None` if it panics, without terminating the process.
+///
+/// Use it only for work that cannot leave shared state half updated.
 pub fn contain<T>(work: impl FnOnce() -> T) -> Option<T> {
     let before = CONTAINED.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
@@ -38,7 +51,8 @@ pub fn contain<T>(work: impl FnOnce() -> T) -> Option<T> {
     outcome.ok()
 }
 
-/// Panics of this thread are somebody else's to catch (an executor's, which ends the one task).
+/// Marks all panics on this thread as contained. The caller must catch them, as an executor does
+/// for each task.
 pub fn contain_thread() {
     CONTAINED.set(true);
 }
@@ -48,39 +62,40 @@ pub fn is_contained() -> bool {
     CONTAINED.get()
 }
 
-fn words(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bool) -> Vec<u8> {
-    let ends = if contained {
-        "goes on without what it was doing"
+fn format_message(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bool) -> Vec<u8> {
+    let consequence = if contained {
+        "continues without the failed task"
     } else {
-        "ends, so that the other node acts"
+        "exits so that the other node can react"
     };
     let thread = thread.unwrap_or("without a name");
     let text = format!(
-        "understudy: a fault of the program in thread {thread}: it {ends}; please report it: {panic}"
+        "understudy: internal error in thread {thread}: the process {consequence}; please report this bug: {panic}"
     );
     let line: String = text
         .chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect();
     let mut line = line.into_bytes();
-    line.truncate(WORDS_MOST - 1);
+    line.truncate(MAX_MESSAGE_BYTES - 1);
     line.push(b'\n');
     line
 }
 
-/// Straight to the descriptor: whoever panicked may hold the lock of `stderr`. From a thread that nobody has to wait for.
-fn say(words: Vec<u8>) {
-    let (said, heard) = crossbeam::channel::bounded(1);
-    let speak = move || {
-        let _ = rustix::io::write(std::io::stderr(), &words);
-        let _ = said.try_send(());
+/// Writes `message` directly to the descriptor, because the panicking thread may hold the lock of
+/// `stderr`. The write runs on a detached thread so that it cannot block the exit.
+fn write_message(message: Vec<u8>) {
+    let (done_tx, done_rx) = crossbeam::channel::bounded(1);
+    let write = move || {
+        let _ = rustix::io::write(std::io::stderr(), &message);
+        let _ = done_tx.try_send(());
     };
     if std::thread::Builder::new()
-        .name("last-words".into())
-        .spawn(speak)
+        .name("panic-message".into())
+        .spawn(write)
         .is_ok()
     {
-        let _ = heard.recv_timeout(LAST_WORDS);
+        let _ = done_rx.recv_timeout(MESSAGE_TIMEOUT);
     }
 }
 
@@ -89,9 +104,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_contained_ends_alone() {
+    fn contained_panic_does_not_propagate() {
         assert_eq!(contain(|| 7), Some(7));
         assert!(contain(|| panic!("contained, on purpose")).is_none_or(|()| false));
-        assert!(!CONTAINED.get(), "what comes after it is not contained");
+        assert!(!CONTAINED.get(), "containment must end with the closure");
     }
 }

@@ -1,16 +1,16 @@
-//! What an engine tells its operator: states, events, and failures that say what to do next.
+//! The states, events and failures that an engine reports to its operator.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// State of a replica on this node, in the words of the contract.
+/// The state of a replica on this node. The names are a stable interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum State {
-    /// Primary, the secondary has everything that was acknowledged.
+    /// Primary whose secondary has every acknowledged operation.
     Prim,
-    /// Secondary of a primary that is connected.
+    /// Secondary that is connected to its primary.
     Second,
     /// Primary without an up-to-date secondary.
     Alone,
@@ -19,101 +19,107 @@ pub enum State {
     Wait,
 }
 
-/// What is known of this node's data.
+/// The state of this node's data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Data {
+pub enum DataState {
     /// Holds every acknowledged operation.
     Uptodate,
-    /// Consistent, but the other node went on without it.
+    /// Consistent, but the other node has continued without it.
     Outdated,
     /// In the middle of a resync.
     #[default]
     Inconsistent,
 }
 
-/// Why an engine does not go on, or not with its peer, for whoever decides by it. The words beside it are for people. Codes are stable;
-/// one that is not known here, and none, mean nothing but that it failed.
+/// The machine-readable cause for which an engine stopped or refused its peer.
+///
+/// The accompanying text is for people only. The codes are stable. An unknown or missing code means
+/// only that the engine failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// Another history has won: what is here is outdated.
+    /// Another history has won, so the local data is outdated.
     Superseded,
-    /// Nobody answered for too long. No other history has won by that.
-    Unanswered,
-    /// It was told to end, or to stop serving, before anybody had answered.
-    Told,
-    /// A secondary does not take its primary.
+    /// Arbitration timed out. This does not mean that another history has won.
+    #[serde(rename = "unanswered")]
+    ArbitrationTimeout,
+    /// The engine was asked to exit or to stop serving before arbitration finished.
+    #[serde(rename = "told")]
+    Cancelled,
+    /// A secondary refused its primary.
     PrimaryRefused,
-    /// Whoever was asked by a control socket was not reached: this is not an answer of its own, and never travels.
+    /// The control socket could not be reached. The client generates this cause locally, and it is
+    /// never sent.
     #[serde(skip)]
-    NotReached,
-    /// It failed. What is here may be the newest data there is.
+    Unreachable,
+    /// Any other failure. The local data may be the newest copy.
     #[default]
     #[serde(other)]
     Failed,
 }
 
-/// One state change as it is printed.
+/// A state change, as it is printed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateLine {
-    /// State after the change.
+    /// The state after the change.
     pub state: State,
-    /// Data after the change.
-    pub data: Data,
-    /// Why, in the operator's words.
+    /// The data state after the change.
+    pub data: DataState,
+    /// The explanation for the operator.
     pub reason: String,
-    /// The same, stable, for machines.
+    /// The stable, machine-readable form of `reason`.
     pub reason_code: String,
-    /// Where a cluster has to decide by it.
+    /// The cause, if the cluster has to act on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cause>,
 }
 
-/// Something that happened to an engine, for people.
+/// A timestamped message about an engine, intended for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
-    /// RFC 3339; tells two of the same words apart.
+pub struct EngineNotice {
+    /// The time in RFC 3339 format. It distinguishes messages with the same text.
     pub time: String,
-    /// What happened, whether anything is lost, what was done.
+    /// Describes the event, any data loss and the action taken.
     pub text: String,
-    /// Stable.
+    /// The stable reason code.
     pub code: String,
 }
 
-/// What an engine reports while it runs.
+/// An event that a running engine reports.
 #[derive(Clone, Debug)]
 pub enum EngineEvent {
-    /// The application may use the directory (mount), or the secondary listens (receive).
+    /// The application may use the directory (`mount`), or the secondary is listening (`receive`).
     Ready,
     /// The state changed.
     State(StateLine),
-    /// Something the operator should read that is no change of state.
+    /// A message for the operator that is not a state change.
     Notice(String),
 }
 
-/// Where events go. Called from any thread of the engine; must not block for long.
+/// The callback that receives events. It is called from any engine thread and must not block for
+/// long.
 pub type Reporter = std::sync::Arc<dyn Fn(EngineEvent) + Send + Sync>;
 
-/// Exit codes of the contract.
+/// The class of a failure, which determines the documented exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
-    /// 1
+    /// General failure (exit code 1).
     Failed,
-    /// 2
+    /// Invalid usage or configuration (exit code 2).
     Usage,
-    /// 3
+    /// Refused in the current state (exit code 3).
     Refused,
-    /// 4
+    /// Timeout (exit code 4).
     TimedOut,
-    /// 5
+    /// `verify` found differences (exit code 5).
     Differs,
-    /// 6
+    /// The daemon or engine is unreachable (exit code 6).
     Unreachable,
 }
 
 impl FailureKind {
-    /// The process exit code.
+    /// Returns the process exit code.
     pub fn exit_code(self) -> u8 {
         match self {
             FailureKind::Failed => 1,
@@ -126,49 +132,50 @@ impl FailureKind {
     }
 }
 
-/// Why a command ended without success: one line that says what failed, why, and what to do next.
+/// The error of a command. It is displayed as one line with the failed operation, the cause and the
+/// next step.
 #[derive(Clone, Debug, thiserror::Error)]
 pub struct Failure {
-    /// Decides the exit code.
+    /// Determines the exit code.
     pub kind: FailureKind,
-    /// Decides what a cluster does about an engine that ended so.
+    /// Determines how the cluster reacts to an engine that exited with this failure.
     pub cause: Cause,
-    /// What failed.
-    pub what: String,
-    /// Why it failed.
-    pub why: String,
-    /// What to do next.
-    pub cure: String,
+    /// The operation that failed.
+    pub operation: String,
+    /// The reason for the failure.
+    pub reason: String,
+    /// The next step for the operator. It may be empty.
+    pub hint: String,
 }
 
 impl Failure {
-    /// A failure of `kind`; see the fields for the meaning of the three texts.
+    /// Creates a failure of `kind`. See the fields for the meaning of the three texts.
     pub fn new(
         kind: FailureKind,
-        what: impl Into<String>,
-        why: impl Into<String>,
-        cure: impl Into<String>,
+        operation: impl Into<String>,
+        reason: impl Into<String>,
+        hint: impl Into<String>,
     ) -> Self {
         Failure {
             kind,
             cause: Cause::Failed,
-            what: what.into(),
-            why: why.into(),
-            cure: cure.into(),
+            operation: operation.into(),
+            reason: reason.into(),
+            hint: hint.into(),
         }
     }
 
-    /// The same with a cause that others decide by.
-    pub fn because(self, cause: Cause) -> Self {
+    /// Sets the machine-readable cause.
+    pub fn with_cause(self, cause: Cause) -> Self {
         Failure { cause, ..self }
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.what, self.why)?;
-        if !self.cure.is_empty() {
-            write!(f, "; {}", self.cure)?;
+        write!(f, "{}: {}", self.operation, self.reason)?;
+        if !self.hint.is_empty() {
+            write!(f, "; {}", self.hint)?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! System calls that no crate wraps safely: file handles, the identity of one thread, inode flags,
-//! extended attributes of things that cannot be opened.
+//! System calls that have no safe wrapper in any crate: file handles, per-thread credentials, inode
+//! flags, and extended attributes of objects that cannot be opened.
 //!
-//! With `uring`, the only place where unsafe code is allowed.
+//! This module and `uring` are the only places where unsafe code is allowed.
 #![allow(unsafe_code)]
 
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -11,10 +11,10 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-/// Result of a system call.
+/// The result of a system call.
 pub type Sys<T> = Result<T, Errno>;
 
-fn last() -> Errno {
+fn last_errno() -> Errno {
     Errno::from_raw_os_error(
         std::io::Error::last_os_error()
             .raw_os_error()
@@ -23,23 +23,23 @@ fn last() -> Errno {
 }
 
 fn check(ret: libc::c_int) -> Sys<libc::c_int> {
-    if ret < 0 { Err(last()) } else { Ok(ret) }
+    if ret < 0 { Err(last_errno()) } else { Ok(ret) }
 }
 
 fn check_long(ret: libc::c_long) -> Sys<libc::c_long> {
-    if ret < 0 { Err(last()) } else { Ok(ret) }
+    if ret < 0 { Err(last_errno()) } else { Ok(ret) }
 }
 
 fn check_size(ret: libc::ssize_t) -> Sys<usize> {
-    usize::try_from(ret).map_err(|_| last())
+    usize::try_from(ret).map_err(|_| last_errno())
 }
 
-/// A NUL-terminated copy of `name`; names with a NUL inside are EINVAL.
+/// Returns a NUL-terminated copy of `name`, or `EINVAL` if `name` contains a NUL byte.
 pub fn cstr(name: &OsStr) -> Sys<CString> {
     CString::new(name.as_bytes()).map_err(|_| Errno::INVAL)
 }
 
-/// Largest file handle that any Linux file system makes (`MAX_HANDLE_SZ`).
+/// The maximum size of a file handle on any Linux file system (`MAX_HANDLE_SZ`).
 const HANDLE_BYTES: usize = 128;
 
 #[repr(C)]
@@ -49,32 +49,35 @@ struct RawHandle {
     bytes: [u8; HANDLE_BYTES],
 }
 
-/// What `name_to_handle_at` gave: the file system's own name of an inode, generation included.
+/// A file handle from `name_to_handle_at`. It identifies an inode, including its generation, within
+/// one file system.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Handle {
-    /// ext4, xfs, btrfs, tmpfs: no allocation for millions of objects.
+    /// A handle stored inline (ext4, xfs, btrfs, tmpfs), which avoids one allocation for each of
+    /// millions of objects.
     Small(i32, u8, [u8; 20]),
-    /// Everything larger (overlayfs, network file systems).
+    /// A handle too large to store inline (overlayfs, network file systems).
     Large(Box<(i32, Vec<u8>)>),
 }
 
 impl Handle {
-    /// From what [`Handle::parts`] gave; none if that is no handle.
+    /// Rebuilds a handle from the result of [`Handle::parts`]. Returns `None` if `bytes` is too
+    /// long to be a handle.
     pub fn from_parts(handle_type: i32, bytes: &[u8]) -> Option<Handle> {
         if bytes.len() > HANDLE_BYTES {
             return None;
         }
         let mut small = [0; 20];
         Some(match small.get_mut(..bytes.len()) {
-            Some(place) => {
-                place.copy_from_slice(bytes);
+            Some(prefix) => {
+                prefix.copy_from_slice(bytes);
                 Handle::Small(handle_type, bytes.len() as u8, small)
             }
             None => Handle::Large(Box::new((handle_type, bytes.to_vec()))),
         })
     }
 
-    /// Its type and its bytes.
+    /// Returns the handle's type and bytes.
     pub fn parts(&self) -> (i32, &[u8]) {
         match self {
             Handle::Small(handle_type, len, bytes) => (*handle_type, &bytes[..*len as usize]),
@@ -84,7 +87,8 @@ impl Handle {
 
     fn from_raw(raw: &RawHandle) -> Handle {
         let len = (raw.handle_bytes as usize).min(HANDLE_BYTES);
-        Handle::from_parts(raw.handle_type, &raw.bytes[..len]).expect("no longer than it may be")
+        Handle::from_parts(raw.handle_type, &raw.bytes[..len])
+            .expect("the length is clamped to HANDLE_BYTES")
     }
 
     fn to_raw(&self) -> RawHandle {
@@ -99,7 +103,8 @@ impl Handle {
     }
 }
 
-/// Handle of `name` in `dir` (an empty name means `dir` itself); symbolic links are not followed.
+/// Returns the handle of `name` in `dir`, or of `dir` itself if `name` is empty. Symbolic links are
+/// not followed.
 pub fn name_to_handle(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Handle> {
     let mut raw = RawHandle {
         handle_bytes: HANDLE_BYTES as u32,
@@ -112,8 +117,8 @@ pub fn name_to_handle(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Handle> {
     } else {
         0
     };
-    // SAFETY: `raw` has the layout of struct file_handle with room for `handle_bytes` bytes behind it,
-    // `name` is NUL-terminated, and both outlive the call.
+    // SAFETY: `raw` has the layout of `struct file_handle` followed by `handle_bytes` bytes of
+    // space, `name` is NUL-terminated, and both outlive the call.
     let ret = unsafe {
         libc::syscall(
             libc::SYS_name_to_handle_at,
@@ -128,18 +133,21 @@ pub fn name_to_handle(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Handle> {
     Ok(Handle::from_raw(&raw))
 }
 
-/// Attempts to open what is in the making, half of them a millisecond apart.
-const IN_THE_MAKING: u32 = 200;
+/// The number of retries after a transient `ENOMEM` in [`open_by_handle`]. The second half of them
+/// are 1 ms apart.
+const ENOMEM_RETRIES: u32 = 200;
 
-/// Opens what `handle` names, on the file system of `mount` (not an O_PATH descriptor). Needs
-/// CAP_DAC_READ_SEARCH in effect. ESTALE when the inode is gone.
+/// Opens the inode that `handle` identifies on the file system of `mount`, which must not be an
+/// `O_PATH` descriptor. Requires an effective `CAP_DAC_READ_SEARCH`. Returns `ESTALE` if the inode
+/// no longer exists.
 ///
-/// While the number of a removed inode is being used again, the kernel says ENOMEM: it finds an inode in the making and takes that
-/// for none (`iget_locked`). That passes within microseconds; an ENOMEM that stays is one.
+/// While the number of a deleted inode is being reused, the kernel finds a half-initialised inode
+/// (`iget_locked`) and reports `ENOMEM`. That condition lasts microseconds, so the call is retried.
+/// A persistent `ENOMEM` is returned.
 pub fn open_by_handle(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_int) -> Sys<OwnedFd> {
-    for attempt in 0..IN_THE_MAKING {
+    for attempt in 0..ENOMEM_RETRIES {
         match open_by_handle_once(mount, handle, flags) {
-            Err(Errno::NOMEM) if attempt < IN_THE_MAKING / 2 => std::thread::yield_now(),
+            Err(Errno::NOMEM) if attempt < ENOMEM_RETRIES / 2 => std::thread::yield_now(),
             Err(Errno::NOMEM) => std::thread::sleep(std::time::Duration::from_millis(1)),
             other => return other,
         }
@@ -149,7 +157,7 @@ pub fn open_by_handle(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_int
 
 fn open_by_handle_once(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_int) -> Sys<OwnedFd> {
     let mut raw = handle.to_raw();
-    // SAFETY: `raw` has the layout of struct file_handle and its `handle_bytes` lie inside it.
+    // SAFETY: `raw` has the layout of `struct file_handle` and contains all `handle_bytes` bytes.
     let fd = unsafe {
         libc::syscall(
             libc::SYS_open_by_handle_at,
@@ -159,53 +167,60 @@ fn open_by_handle_once(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_in
         )
     };
     let fd = check_long(fd)?;
-    // SAFETY: the kernel just gave us this descriptor; nobody else owns it.
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
 }
 
-/// Lets `command` start as a service of its own would, whatever this process is like: leading a session (no terminal, and one
-/// number by which everything that it starts in turn is found), with the usual limits and priorities, and with none of this
-/// process' descriptors but the three streams. What the kernel refuses stays as it is here.
-pub fn as_service(command: &mut std::process::Command) -> &mut std::process::Command {
+/// Configures `command` to start like an independent service, without inheriting the attributes of
+/// this process.
+///
+/// The child becomes a session leader, so it has no terminal and its descendants can be found by
+/// session ID. It gets default limits and priorities, and inherits no descriptors except the three
+/// standard streams. An attribute that the kernel refuses to change keeps its inherited value.
+pub fn configure_as_service(command: &mut std::process::Command) -> &mut std::process::Command {
     use std::os::unix::process::CommandExt;
-    let begin = || {
+    let pre_exec = || {
         rustix::process::setsid()?;
-        forget_parent();
+        reset_inherited_attributes();
         Ok(())
     };
-    // SAFETY: between fork and exec only system calls are made, on memory of the stack, which allocate nothing and take no lock.
-    unsafe { command.pre_exec(begin) }
+    // SAFETY: between fork and exec, the closure only makes system calls on stack memory. It does
+    // not allocate or take locks.
+    unsafe { command.pre_exec(pre_exec) }
 }
 
-/// Soft and hard limits of a service, as systemd has them by default. How many processes and signals may wait depends on the
-/// machine and is not touched.
+/// The default soft and hard limits of a systemd service. The limits on processes and pending
+/// signals depend on the machine and are left unchanged.
 const SERVICE_LIMITS: [(libc::__rlimit_resource_t, libc::rlim_t, libc::rlim_t); 14] = {
-    const NONE: libc::rlim_t = libc::RLIM_INFINITY;
+    const UNLIMITED: libc::rlim_t = libc::RLIM_INFINITY;
     [
         (libc::RLIMIT_NOFILE, 1024, 512 * 1024),
         (libc::RLIMIT_MEMLOCK, 8 << 20, 8 << 20),
-        (libc::RLIMIT_CORE, 0, NONE),
-        (libc::RLIMIT_STACK, 8 << 20, NONE),
-        (libc::RLIMIT_CPU, NONE, NONE),
-        (libc::RLIMIT_FSIZE, NONE, NONE),
-        (libc::RLIMIT_DATA, NONE, NONE),
-        (libc::RLIMIT_RSS, NONE, NONE),
-        (libc::RLIMIT_AS, NONE, NONE),
-        (libc::RLIMIT_LOCKS, NONE, NONE),
+        (libc::RLIMIT_CORE, 0, UNLIMITED),
+        (libc::RLIMIT_STACK, 8 << 20, UNLIMITED),
+        (libc::RLIMIT_CPU, UNLIMITED, UNLIMITED),
+        (libc::RLIMIT_FSIZE, UNLIMITED, UNLIMITED),
+        (libc::RLIMIT_DATA, UNLIMITED, UNLIMITED),
+        (libc::RLIMIT_RSS, UNLIMITED, UNLIMITED),
+        (libc::RLIMIT_AS, UNLIMITED, UNLIMITED),
+        (libc::RLIMIT_LOCKS, UNLIMITED, UNLIMITED),
         (libc::RLIMIT_MSGQUEUE, 819_200, 819_200),
         (libc::RLIMIT_NICE, 0, 0),
         (libc::RLIMIT_RTPRIO, 0, 0),
-        (libc::RLIMIT_RTTIME, NONE, NONE),
+        (libc::RLIMIT_RTTIME, UNLIMITED, UNLIMITED),
     ]
 };
 
-/// Only to be called between fork and exec.
-fn forget_parent() {
+/// Resets inherited signal dispositions, umask, limits and priorities, and sets close-on-exec on
+/// all descriptors above 2. Call this only between fork and exec.
+fn reset_inherited_attributes() {
     const SIGNALS: libc::c_int = 64;
-    // SAFETY: all of these change what the calling process is, and are given numbers, or structures of this stack frame that live
-    // across the call. No other thread is in this process.
+    // SAFETY: these calls only change attributes of the calling process. Their arguments are
+    // integers or structures in this stack frame that outlive the call. The process has no other
+    // threads.
     unsafe {
-        // Past the C library, which keeps some for itself and would leave them ignored. Nothing but zeros is the default.
+        // Bypass the C library, which reserves some signals and would leave them ignored. An
+        // all-zero action selects the default disposition.
         let default = [0u64; 4];
         for signal in 1..=SIGNALS {
             libc::syscall(
@@ -218,26 +233,26 @@ fn forget_parent() {
         }
         libc::umask(0o022);
         for (resource, soft, hard) in SERVICE_LIMITS {
-            let mut own = libc::rlimit {
+            let mut current = libc::rlimit {
                 rlim_cur: 0,
                 rlim_max: 0,
             };
-            let wanted = libc::rlimit {
+            let desired = libc::rlimit {
                 rlim_cur: soft,
                 rlim_max: hard,
             };
-            if libc::setrlimit(resource, &raw const wanted) != 0
-                && libc::getrlimit(resource, &raw mut own) == 0
+            if libc::setrlimit(resource, &raw const desired) != 0
+                && libc::getrlimit(resource, &raw mut current) == 0
             {
-                // More than this process may have is not for it to give.
-                own.rlim_cur = soft.min(own.rlim_max);
-                libc::setrlimit(resource, &raw const own);
+                // The hard limit cannot be raised, so cap the soft limit at the current one.
+                current.rlim_cur = soft.min(current.rlim_max);
+                libc::setrlimit(resource, &raw const current);
             }
         }
-        let usual = libc::sched_param { sched_priority: 0 };
-        libc::sched_setscheduler(0, libc::SCHED_OTHER, &raw const usual);
+        let default_priority = libc::sched_param { sched_priority: 0 };
+        libc::sched_setscheduler(0, libc::SCHED_OTHER, &raw const default_priority);
         libc::setpriority(libc::PRIO_PROCESS, 0, 0);
-        // Of this process (1), as its nice value says (0).
+        // `IOPRIO_WHO_PROCESS` (1), this process (0), priority derived from the nice value (0).
         libc::syscall(libc::SYS_ioprio_set, 1, 0, 0);
         libc::prctl(libc::PR_SET_TIMERSLACK, 50_000);
         let score = libc::open(
@@ -256,46 +271,48 @@ fn forget_parent() {
     }
 }
 
-/// Gives this thread a umask and a current directory of its own.
-pub fn own_umask() -> Sys<()> {
-    // SAFETY: unsharing the file system attributes touches no memory of ours.
+/// Gives the calling thread a private umask and working directory.
+pub fn unshare_fs_attributes() -> Sys<()> {
+    // SAFETY: unsharing the file system attributes does not access this process's memory.
     check(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
 }
 
-/// Sets the umask of this thread's file system attributes (see [`own_umask`]).
+/// Sets the umask of the calling thread (see [`unshare_fs_attributes`]).
 pub fn umask(mask: u32) {
     // SAFETY: cannot fail and touches no memory.
     unsafe { libc::umask(mask) };
 }
 
-/// Sets the file system uid and gid of this thread only. Leaving uid 0 drops the thread's
-/// file system capabilities, returning to it brings them back.
+/// Sets the file system UID and GID of the calling thread only. Switching away from UID 0 drops the
+/// thread's file system capabilities, and switching back restores them.
 pub fn set_fs_ids(uid: u32, gid: u32) {
-    // SAFETY: these calls change the credentials of this thread and cannot fail in a way that matters:
-    // the kernel refuses only invalid ids, and then leaves the old ones.
+    // SAFETY: these calls only change the credentials of this thread. The kernel rejects only
+    // invalid IDs, and then keeps the previous ones.
     unsafe {
         libc::syscall(libc::SYS_setfsgid, gid);
         libc::syscall(libc::SYS_setfsuid, uid);
     }
 }
 
-/// Sets the supplementary groups of this thread only (glibc's `setgroups` would set all threads').
+/// Sets the supplementary groups of the calling thread only. The `setgroups` of glibc would change
+/// all threads.
 pub fn set_thread_groups(groups: &[u32]) -> Sys<()> {
-    // SAFETY: `groups` is a valid array of `len` gid_t for the time of the call.
+    // SAFETY: `groups` is a valid array of `groups.len()` values of `gid_t` during the call.
     check_long(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })
         .map(drop)
 }
 
-/// Path through which an O_PATH descriptor can be given to calls that take paths.
+/// Returns the `/proc/self/fd` path of `fd`, which makes an `O_PATH` descriptor usable in
+/// path-based calls.
 fn proc_path(fd: BorrowedFd<'_>) -> [u8; 32] {
     use std::io::Write;
     let mut path = [0u8; 32];
-    // "/proc/self/fd/" and ten digits fit with the NUL that is already there.
+    // "/proc/self/fd/" and up to ten digits fit, and the zeroed buffer supplies the NUL.
     let _ = write!(&mut path[..31], "/proc/self/fd/{}", fd.as_raw_fd());
     path
 }
 
-/// Reads an extended attribute of any kind of object through any kind of descriptor.
+/// Reads an extended attribute. Works for every file type and for `O_PATH` descriptors.
 pub fn get_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &mut [u8]) -> Sys<usize> {
     let path = proc_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is writable for its length.
@@ -309,13 +326,13 @@ pub fn get_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &mut [u8]) -> Sys<usize
     })
 }
 
-/// Lists the extended attributes of any kind of object.
+/// Lists the extended attributes of an object of any file type.
 pub fn list_xattr(fd: BorrowedFd<'_>, names: &mut [u8]) -> Sys<usize> {
     // SAFETY: `names` is writable for its length.
     match check_size(unsafe {
         libc::flistxattr(fd.as_raw_fd(), names.as_mut_ptr().cast(), names.len())
     }) {
-        // An O_PATH descriptor: a path is the longer way.
+        // `fd` is an `O_PATH` descriptor. Fall back to the slower path-based call.
         Err(Errno::BADF) => {}
         other => return other,
     }
@@ -326,7 +343,7 @@ pub fn list_xattr(fd: BorrowedFd<'_>, names: &mut [u8]) -> Sys<usize> {
     })
 }
 
-/// Sets an extended attribute; `flags` as in setxattr(2).
+/// Sets an extended attribute. `flags` is as in setxattr(2).
 pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8], flags: i32) -> Sys<()> {
     let path = proc_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is readable for its length.
@@ -349,19 +366,19 @@ pub fn remove_xattr(fd: BorrowedFd<'_>, name: &CStr) -> Sys<()> {
     check(unsafe { libc::removexattr(path.as_ptr().cast(), name.as_ptr()) }).map(drop)
 }
 
-/// Changes the mode of anything but a symbolic link, through any kind of descriptor.
+/// Changes the mode of any object except a symbolic link. Works for `O_PATH` descriptors.
 pub fn chmod(fd: BorrowedFd<'_>, mode: u32) -> Sys<()> {
     let path = proc_path(fd);
     // SAFETY: `path` is NUL-terminated.
     check(unsafe { libc::chmod(path.as_ptr().cast(), mode) }).map(drop)
 }
 
-/// Opens again, with other flags, what an O_PATH descriptor names.
+/// Reopens the object behind an `O_PATH` descriptor with different flags.
 pub fn reopen(fd: BorrowedFd<'_>, flags: libc::c_int) -> Sys<OwnedFd> {
     let path = proc_path(fd);
     // SAFETY: `path` is NUL-terminated.
     let new = check(unsafe { libc::open(path.as_ptr().cast(), flags | libc::O_CLOEXEC) })?;
-    // SAFETY: the kernel just gave us this descriptor; nobody else owns it.
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(new) })
 }
 
@@ -374,10 +391,10 @@ pub const GET_FSXATTR: u32 = 0x801c_581f;
 /// `FS_IOC_FSSETXATTR`.
 pub const SET_FSXATTR: u32 = 0x401c_5820;
 
-/// One of the four inode flag calls above. `data` is exactly the structure of the call: 8 bytes for the
-/// flags (the kernel reads and writes 4), 28 for fsxattr.
-pub fn inode_flags(fd: BorrowedFd<'_>, call: u32, data: &mut [u8]) -> Sys<()> {
-    let needed = match call {
+/// Issues one of the four inode flag ioctls above. `data` holds the ioctl's argument: 8 bytes for
+/// the flags (of which the kernel accesses 4), or 28 bytes for `fsxattr`.
+pub fn inode_flags_ioctl(fd: BorrowedFd<'_>, request: u32, data: &mut [u8]) -> Sys<()> {
+    let needed = match request {
         GET_FLAGS | SET_FLAGS => 8,
         GET_FSXATTR | SET_FSXATTR => 28,
         _ => return Err(Errno::NOTTY),
@@ -386,53 +403,64 @@ pub fn inode_flags(fd: BorrowedFd<'_>, call: u32, data: &mut [u8]) -> Sys<()> {
         return Err(Errno::INVAL);
     }
     // SAFETY: each of the four calls reads or writes at most `needed` bytes at the pointer.
-    check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::Ioctl::from(call), data.as_mut_ptr()) })
-        .map(drop)
+    check(unsafe {
+        libc::ioctl(
+            fd.as_raw_fd(),
+            libc::Ioctl::from(request),
+            data.as_mut_ptr(),
+        )
+    })
+    .map(drop)
 }
 
-/// `SEEK_DATA`/`SEEK_HOLE` on a descriptor that others may use: the offset of the descriptor is not used by us.
+/// Calls lseek(2) for `SEEK_DATA` or `SEEK_HOLE`. The descriptor may be shared, because this crate
+/// never relies on its file offset.
 pub fn seek(fd: BorrowedFd<'_>, offset: i64, whence: i32) -> Sys<i64> {
     // SAFETY: touches no memory.
-    let at = unsafe { libc::lseek(fd.as_raw_fd(), offset, whence) };
-    if at < 0 { Err(last()) } else { Ok(at) }
+    let position = unsafe { libc::lseek(fd.as_raw_fd(), offset, whence) };
+    if position < 0 {
+        Err(last_errno())
+    } else {
+        Ok(position)
+    }
 }
 
-/// Reads until `into` is full or the file ends.
-pub fn read_fully(fd: BorrowedFd<'_>, offset: u64, into: &mut [u8]) -> Sys<usize> {
+/// Reads at `offset` until `buf` is full or the file ends. Returns the number of bytes read.
+pub fn read_fully(fd: BorrowedFd<'_>, offset: u64, buf: &mut [u8]) -> Sys<usize> {
     let mut done = 0;
-    while done < into.len() {
-        match rustix::io::pread(fd, &mut into[done..], offset + done as u64) {
+    while done < buf.len() {
+        match rustix::io::pread(fd, &mut buf[done..], offset + done as u64) {
             Ok(0) => break,
             Ok(n) => done += n,
             Err(Errno::INTR) => {}
-            Err(why) => return Err(why),
+            Err(err) => return Err(err),
         }
     }
     Ok(done)
 }
 
-/// Where data begins at or after `at`; none if there is only a hole.
-pub fn next_data(live: impl AsFd, at: u64) -> Sys<Option<u64>> {
-    match seek(live.as_fd(), at as i64, libc::SEEK_DATA) {
+/// Returns the offset of the first data at or after `offset`, or `None` if only a hole follows.
+pub fn next_data(fd: impl AsFd, offset: u64) -> Sys<Option<u64>> {
+    match seek(fd.as_fd(), offset as i64, libc::SEEK_DATA) {
         Ok(data) => Ok(Some(data as u64)),
         Err(Errno::NXIO) => Ok(None),
-        // A file system that knows no holes.
-        Err(Errno::INVAL) => Ok(Some(at)),
-        Err(why) => Err(why),
+        // The file system does not support holes.
+        Err(Errno::INVAL) => Ok(Some(offset)),
+        Err(err) => Err(err),
     }
 }
 
-/// Where the data at `at` ends.
-pub fn next_hole(live: impl AsFd, at: u64) -> Sys<u64> {
-    match seek(live.as_fd(), at as i64, libc::SEEK_HOLE) {
-        Ok(hole) if hole as u64 > at => Ok(hole as u64),
-        // Behind the end of the file, or a file system that knows no holes.
+/// Returns the end of the data at `offset`, or `u64::MAX` if no later hole is reported.
+pub fn next_hole(fd: impl AsFd, offset: u64) -> Sys<u64> {
+    match seek(fd.as_fd(), offset as i64, libc::SEEK_HOLE) {
+        Ok(hole) if hole as u64 > offset => Ok(hole as u64),
+        // The offset is past the end of the file, or the file system does not support holes.
         Ok(_) | Err(Errno::INVAL | Errno::NXIO) => Ok(u64::MAX),
-        Err(why) => Err(why),
+        Err(err) => Err(err),
     }
 }
 
-/// Raw fallocate(2): rustix knows fewer mode bits than kernels do.
+/// Calls fallocate(2) directly, because rustix supports fewer mode bits than the kernel.
 pub fn fallocate(fd: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys<()> {
     let (offset, length) = (
         i64::try_from(offset).map_err(|_| Errno::FBIG)?,
@@ -442,7 +470,7 @@ pub fn fallocate(fd: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys
     check(unsafe { libc::fallocate(fd.as_raw_fd(), mode, offset, length) }).map(drop)
 }
 
-/// Whole-file-system flush of the file system that holds `fd`.
+/// Flushes the entire file system that contains `fd`.
 pub fn syncfs(fd: impl AsFd) -> Sys<()> {
     crate::faults::step("syncfs")?;
     // SAFETY: touches no memory.
@@ -467,7 +495,8 @@ pub fn set_write_hint(fd: BorrowedFd<'_>, hint: u64) -> Sys<()> {
     check(unsafe { libc::fcntl(fd.as_raw_fd(), SET_WRITE_HINT, &raw const hint) }).map(drop)
 }
 
-/// Has the disk begin with what is dirty in the first `length` bytes of a file. Promises nothing, and takes no error away from a later flush.
+/// Starts writeback of the dirty pages in the first `length` bytes of a file. This gives no
+/// durability, and does not consume an error that a later flush would report.
 pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
     // SAFETY: touches no memory.
     check(unsafe {
@@ -496,29 +525,29 @@ pub fn close(fd: OwnedFd) -> Sys<()> {
     check(unsafe { libc::close(rustix::fd::IntoRawFd::into_raw_fd(fd)) }).map(drop)
 }
 
-/// What [`mount_attributes`] makes of a mount.
+/// The attributes that [`set_mount_attributes`] applies to a mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MountAttributes {
-    /// Nothing can be written through this mount.
+    /// Makes the mount read-only.
     pub read_only: bool,
-    /// Mounts below neither come from nor go to other mounts of the same file system.
+    /// Disables mount propagation to and from other mounts of the same file system.
     pub private: bool,
 }
 
-/// Changes the mount whose root `mount` is (also one that is attached nowhere).
-pub fn mount_attributes(mount: BorrowedFd<'_>, want: MountAttributes) -> io::Result<()> {
+/// Applies `desired` to the mount whose root is `mount`. The mount may be detached.
+pub fn set_mount_attributes(mount: BorrowedFd<'_>, desired: MountAttributes) -> io::Result<()> {
     let attributes = libc::mount_attr {
-        attr_set: if want.read_only {
+        attr_set: if desired.read_only {
             libc::MOUNT_ATTR_RDONLY
         } else {
             0
         },
         attr_clr: 0,
-        propagation: if want.private { libc::MS_PRIVATE } else { 0 },
+        propagation: if desired.private { libc::MS_PRIVATE } else { 0 },
         userns_fd: 0,
     };
-    // SAFETY: the path is a NUL-terminated literal, `attributes` lives across the call and its
-    // size is passed with it; the kernel only reads both. The descriptor is borrowed, so open.
+    // SAFETY: the path is a NUL-terminated literal. `attributes` outlives the call and its size is
+    // passed with it. The kernel only reads both. The descriptor is borrowed and therefore open.
     let outcome = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -536,30 +565,32 @@ pub fn mount_attributes(mount: BorrowedFd<'_>, want: MountAttributes) -> io::Res
     }
 }
 
-/// The waits of this thread may end so much later than they are due: the kernel ends those of many threads at once, and a host
-/// with a hundred engines is woken less often.
-pub fn patient(slack: std::time::Duration) {
+/// Allows the timers of the calling thread to expire up to `slack` late. The kernel can then
+/// coalesce them, which reduces wakeups on a host with many engines.
+pub fn set_timer_slack(slack: std::time::Duration) {
     let nanoseconds = u64::try_from(slack.as_nanos())
         .ok()
         .and_then(std::num::NonZeroU64::new);
-    // Without it all works as well.
+    // This is only an optimisation, so errors are ignored.
     let _ = rustix::thread::set_current_timer_slack(nanoseconds);
 }
 
-/// TCP's account of one direction.
+/// The kernel's statistics for the sending direction of a TCP connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Flow {
-    /// Bytes that the other machine has taken.
-    pub arrived: u64,
-    /// Others are on their way. Not those that wait because the other engine does not read.
-    pub on_way: bool,
-    /// How often in a row the first of them was sent again in vain.
-    pub repeated: u8,
+pub struct TcpSendStats {
+    /// Bytes that the peer's TCP stack has acknowledged.
+    pub bytes_acked: u64,
+    /// True if sent data is still unacknowledged. Data that is queued because the peer engine is
+    /// not reading does not count.
+    pub has_unacked: bool,
+    /// The number of consecutive retransmissions of the oldest unacknowledged segment.
+    pub retransmits: u8,
 }
 
-/// What the kernel says of a connection's outgoing bytes.
-pub fn tcp_flow(stream: &std::net::TcpStream) -> Sys<Flow> {
-    // struct tcp_info of <linux/tcp.h>, longer than libc's: `retransmits` u8 at 2, `unacked` u32 at 24, `bytes_acked` u64 at 120.
+/// Returns the send statistics of a connection, from `TCP_INFO`.
+pub fn tcp_send_stats(stream: &std::net::TcpStream) -> Sys<TcpSendStats> {
+    // `struct tcp_info` from <linux/tcp.h>, which is longer than libc's definition. `retransmits`
+    // is a u8 at offset 2, `unacked` a u32 at 24, and `bytes_acked` a u64 at 120.
     let mut info = [0_u8; 128];
     let mut len = info.len() as libc::socklen_t;
     // SAFETY: the kernel writes at most `len` bytes into `info`, and both outlive the call.
@@ -576,11 +607,11 @@ pub fn tcp_flow(stream: &std::net::TcpStream) -> Sys<Flow> {
     if len as usize != info.len() {
         return Err(Errno::NOSYS);
     }
-    let arrived = u64::from_ne_bytes(info[120..].try_into().expect("eight bytes"));
-    Ok(Flow {
-        arrived,
-        on_way: info[24..28] != [0; 4],
-        repeated: info[2],
+    let bytes_acked = u64::from_ne_bytes(info[120..].try_into().expect("eight bytes"));
+    Ok(TcpSendStats {
+        bytes_acked,
+        has_unacked: info[24..28] != [0; 4],
+        retransmits: info[2],
     })
 }
 
@@ -599,13 +630,15 @@ pub fn map_large_allocations() {
     }
 }
 
-/// Ends this process without running anything more, whatever its other threads hold.
+/// Terminates the process immediately, without running cleanup code and regardless of any locks
+/// that other threads hold.
 pub fn exit_now(code: i32) -> ! {
-    // SAFETY: nothing of this process runs afterwards, so nothing can miss what was not cleaned up.
+    // SAFETY: no code of this process runs afterwards, so the skipped cleanup cannot be observed.
     unsafe { libc::_exit(code) }
 }
 
-/// What one process tells others through memory, on a cache line of its own. All 0 at first.
+/// Counters that one process publishes to others through shared memory. They occupy one cache line
+/// and are initially 0.
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub struct SharedCounters {
@@ -614,8 +647,9 @@ pub struct SharedCounters {
     pub futex: AtomicU32,
 }
 
-/// Memory for `count` of them. What is written to the descriptor by mistake is refused.
-pub fn make_counters(count: usize) -> Sys<OwnedFd> {
+/// Creates a memfd that holds `count` [`SharedCounters`]. Its size is sealed, so an accidental
+/// write to the descriptor fails.
+pub fn create_counters(count: usize) -> Sys<OwnedFd> {
     use rustix::fs::{MemfdFlags, SealFlags};
     let memory =
         rustix::fs::memfd_create("counters", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
@@ -624,7 +658,8 @@ pub fn make_counters(count: usize) -> Sys<OwnedFd> {
     Ok(memory)
 }
 
-/// Maps what [`make_counters`] made, for the life of the process; `EINVAL` for anything else.
+/// Maps a memfd from [`create_counters`] for the lifetime of the process. Returns `EINVAL` for any
+/// other descriptor.
 pub fn map_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [SharedCounters]> {
     use rustix::mm::{MapFlags, ProtFlags, mmap};
     let length = count * size_of::<SharedCounters>();
@@ -633,8 +668,9 @@ pub fn map_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [Share
     {
         return Err(Errno::INVAL);
     }
-    // SAFETY: a new mapping where the kernel likes, aligned to a page and never unmapped. The seal keeps all of it backed. Atomics take
-    // any bits, and may be changed by others behind a shared reference.
+    // SAFETY: the mapping is new, placed by the kernel, page-aligned and never unmapped. The seal
+    // keeps all of it backed. Every bit pattern is valid for atomics, and other processes may
+    // modify them behind a shared reference.
     unsafe {
         let start = mmap(
             std::ptr::null_mut(),
@@ -648,21 +684,22 @@ pub fn map_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [Share
     }
 }
 
-/// Runs `test` on a thread with a mount namespace of its own: what it mounts ends with it.
+/// Runs `test` on a thread with a private mount namespace, so that its mounts disappear with the
+/// thread.
 #[cfg(test)]
 pub fn in_private_mounts<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     use rustix::mount::{MountPropagationFlags, mount_change};
     use rustix::thread::{UnshareFlags, unshare_unsafe};
     testbed::require_root();
     let run = || {
-        // SAFETY: NEWNS takes no descriptors away; the thread gets its own working directory and
-        // root, which nothing in these tests shares.
+        // SAFETY: `NEWNS` does not affect descriptors. The thread gets a private working directory
+        // and root, which these tests do not need to share.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("these tests run as root");
         mount_change(
             "/",
             MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
         )
-        .expect("private mounts");
+        .expect("failed to make the mounts private");
         test()
     };
     std::thread::scope(|scope| match scope.spawn(run).join() {
@@ -671,9 +708,10 @@ pub fn in_private_mounts<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// A mount like an engine's, which never answers; dead once the file is closed.
+/// Mounts a FUSE file system that looks like an engine's but never replies. Closing the returned
+/// file disconnects the mount.
 #[cfg(test)]
-pub fn silent_engine(at: &std::path::Path) -> std::fs::File {
+pub fn mount_unresponsive_engine(mount_point: &std::path::Path) -> std::fs::File {
     let device = std::fs::File::options()
         .read(true)
         .write(true)
@@ -686,7 +724,7 @@ pub fn silent_engine(at: &std::path::Path) -> std::fs::File {
     .unwrap();
     rustix::mount::mount(
         "understudy",
-        at,
+        mount_point,
         "fuse.understudy",
         rustix::mount::MountFlags::empty(),
         options.as_c_str(),
@@ -711,7 +749,7 @@ mod tests {
         handle: [u8; HANDLE_BYTES],
     }
 
-    /// What the engines rest on: handles open below a mount that covers the files, for writing.
+    /// The engines rely on opening files for writing by handle while another mount covers them.
     #[test]
     fn handles_open_through_a_private_tree() {
         let temp = tempfile::tempdir().unwrap();
@@ -732,19 +770,20 @@ mod tests {
                 kind: 0,
                 handle: [0; HANDLE_BYTES],
             };
-            let place = (&raw mut handle).cast::<libc::file_handle>();
+            let handle_ptr = (&raw mut handle).cast::<libc::file_handle>();
             let mut mount = 0;
-            // SAFETY: `handle` has the layout of file_handle followed by as many bytes as it says;
-            // the name is NUL-terminated and all of them live across the call.
+            // SAFETY: `handle` has the layout of `file_handle` followed by the declared number of
+            // bytes. The name is NUL-terminated, and all arguments outlive the call.
             let named = unsafe {
-                libc::name_to_handle_at(root, c"file".as_ptr(), place, &raw mut mount, 0)
+                libc::name_to_handle_at(root, c"file".as_ptr(), handle_ptr, &raw mut mount, 0)
             };
             assert_eq!(named, 0, "{}", io::Error::last_os_error());
             // SAFETY: as above; the kernel filled the handle in.
-            let opened =
-                unsafe { libc::open_by_handle_at(root, place, libc::O_RDWR | libc::O_CLOEXEC) };
+            let opened = unsafe {
+                libc::open_by_handle_at(root, handle_ptr, libc::O_RDWR | libc::O_CLOEXEC)
+            };
             assert!(opened >= 0, "{}", io::Error::last_os_error());
-            // SAFETY: the kernel just made this descriptor, and nothing else owns it.
+            // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
             let mut file = unsafe { std::fs::File::from_raw_fd(opened) };
             let mut text = String::new();
             file.read_to_string(&mut text).unwrap();
@@ -752,17 +791,18 @@ mod tests {
         });
     }
 
-    /// Inode numbers are used again: opening by the handle of what was removed meets the making of something new.
+    /// Inode numbers are reused, so opening the handle of a deleted file can race with the creation
+    /// of a new file.
     #[test]
-    fn a_handle_of_the_past_is_stale_and_nothing_else() {
+    fn handle_of_deleted_file_fails_only_with_estale() {
         testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let root = std::fs::File::open(temp.path()).unwrap();
-        let over = std::sync::atomic::AtomicBool::new(false);
+        let done = std::sync::atomic::AtomicBool::new(false);
         let last = std::sync::Mutex::new(None);
         std::thread::scope(|threads| {
             for worker in 0..2 {
-                let (root, temp, over, last) = (&root, &temp, &over, &last);
+                let (root, temp, done, last) = (&root, &temp, &done, &last);
                 threads.spawn(move || {
                     for round in 0..20_000 {
                         let path = temp.path().join(format!("{worker}-{round}"));
@@ -774,10 +814,10 @@ mod tests {
                         std::fs::remove_file(&path).unwrap();
                         *last.lock().unwrap() = Some(handle);
                     }
-                    over.store(true, std::sync::atomic::Ordering::SeqCst);
+                    done.store(true, std::sync::atomic::Ordering::SeqCst);
                 });
             }
-            while !over.load(std::sync::atomic::Ordering::SeqCst) {
+            while !done.load(std::sync::atomic::Ordering::SeqCst) {
                 let Some(handle) = last.lock().unwrap().clone() else {
                     continue;
                 };

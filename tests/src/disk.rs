@@ -1,32 +1,33 @@
-//! A disk that forgets: a file system whose power can be cut, or which can be put back to what it was earlier.
+//! A file system that can simulate a power cut or be restored to an earlier state.
 //!
-//! The file system lies in an image on a shelf that can copy files at once (xfs, reflinks). What the kernel has
-//! not written to the image when it is copied is what a power cut loses; mounting the copy is the next boot.
-//! The shelf lies in memory, and all of it ends with its host.
+//! The file system is an image file on an XFS *image store*, where reflinks make copies
+//! instantaneous. Whatever the kernel has not yet written to the image when it is copied is what a
+//! power cut would lose, and mounting the copy corresponds to the next boot. The image store is in
+//! memory and disappears with its host.
 
 use crate::hosts::Host;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-/// Megabytes of the shelf; pages are taken as they are written.
-const SHELF: u64 = 4096;
+/// The size of the image store in megabytes. Memory is allocated only as it is written.
+const IMAGE_STORE_MB: u64 = 4096;
 
-/// The file system that histories run on: `UNDERSTUDY_TEST_FS`, or ext4.
-pub fn chosen_kind() -> String {
+/// Returns the file system type to test on: `UNDERSTUDY_TEST_FS`, or ext4 by default.
+pub fn configured_fs_type() -> String {
     std::env::var("UNDERSTUDY_TEST_FS").unwrap_or_else(|_| "ext4".to_owned())
 }
 
-/// A file system of one host.
+/// A file system on one host.
 #[derive(Debug)]
 pub struct Disk {
-    kind: String,
-    shelf: PathBuf,
-    at: PathBuf,
-    images: u32,
+    fs_type: String,
+    image_store: PathBuf,
+    mount_point: PathBuf,
+    image_count: u32,
     current: PathBuf,
 }
 
-/// What was on the disk at one moment.
+/// The content of the disk at one point in time.
 #[derive(Clone, Debug)]
 pub struct Image(PathBuf);
 
@@ -39,81 +40,89 @@ macro_rules! words {
 }
 
 impl Disk {
-    /// Makes and mounts it on `host`, empty.
-    pub fn new(host: &Host, kind: &str, megabytes: u64) -> Disk {
-        let [memory, shelf, at] = ["memory", "shelf", "disk"].map(|name| host.dir.join(name));
-        run(host, words!["mkdir", &memory, &shelf, &at]);
+    /// Creates an empty file system and mounts it on `host`.
+    pub fn new(host: &Host, fs_type: &str, megabytes: u64) -> Disk {
+        let [memory, image_store, mount_point] =
+            ["memory", "shelf", "disk"].map(|name| host.dir.join(name));
+        run(host, words!["mkdir", &memory, &image_store, &mount_point]);
         run(
             host,
             words!["mount", "-t", "tmpfs", "-o", "size=100%", "shelf", &memory],
         );
         let image = memory.join("shelf.img");
-        run(host, words!["truncate", "-s", &format!("{SHELF}M"), &image]);
+        run(
+            host,
+            words!["truncate", "-s", &format!("{IMAGE_STORE_MB}M"), &image],
+        );
         run(host, words!["mkfs.xfs", "-q", "-m", "reflink=1", &image]);
-        run(host, words!["mount", "-o", "loop", &image, &shelf]);
-        let current = shelf.join("0.img");
+        run(host, words!["mount", "-o", "loop", &image, &image_store]);
+        let current = image_store.join("0.img");
         run(
             host,
             words!["truncate", "-s", &format!("{megabytes}M"), &current],
         );
-        let force = if kind == "ext4" { "-F" } else { "-f" };
-        run(host, words![&format!("mkfs.{kind}"), "-q", force, &current]);
+        let force = if fs_type == "ext4" { "-F" } else { "-f" };
+        run(
+            host,
+            words![&format!("mkfs.{fs_type}"), "-q", force, &current],
+        );
         let disk = Disk {
-            kind: kind.to_owned(),
-            shelf,
-            at,
-            images: 1,
+            fs_type: fs_type.to_owned(),
+            image_store,
+            mount_point,
+            image_count: 1,
             current,
         };
         disk.mount(host);
         disk
     }
 
-    /// Where it is mounted.
-    pub fn at(&self) -> &Path {
-        &self.at
+    /// Returns the mount point.
+    pub fn mount_point(&self) -> &Path {
+        &self.mount_point
     }
 
     fn mount(&self, host: &Host) {
-        // The old one may still be there for a moment, with the same identity.
-        let options = if self.kind == "xfs" {
+        // The previous mount, with the same UUID, may still exist for a moment.
+        let options = if self.fs_type == "xfs" {
             "loop,nouuid"
         } else {
             "loop"
         };
         run(
             host,
-            words!["mount", "-o", options, &self.current, &self.at],
+            words!["mount", "-o", options, &self.current, &self.mount_point],
         );
     }
 
-    /// What a power cut would leave now. Nothing that was acknowledged after this counts.
-    pub fn image(&mut self, host: &Host) -> Image {
-        let copy = self.shelf.join(format!("{}.img", self.images));
-        self.images += 1;
+    /// Takes an image of what a power cut would leave now. Writes acknowledged after this are not
+    /// included.
+    pub fn snapshot(&mut self, host: &Host) -> Image {
+        let copy = self.image_store.join(format!("{}.img", self.image_count));
+        self.image_count += 1;
         run(host, words!["cp", "--reflink=always", &self.current, &copy]);
         Image(copy)
     }
 
-    /// Takes the disk out, whoever uses it, and puts in what it was when `image` was taken, which stays as it is.
-    pub fn put_back(&mut self, host: &Host, image: &Image) {
-        run(host, words!["umount", "--lazy", &self.at]);
+    /// Replaces the disk with a copy of `image`, even if it is in use. The image is not modified.
+    pub fn restore(&mut self, host: &Host, image: &Image) {
+        run(host, words!["umount", "--lazy", &self.mount_point]);
         run(host, words!["rm", "-f", &self.current]);
-        self.current = self.image_of(host, image);
+        self.current = self.clone_image(host, image);
         self.mount(host);
     }
 
-    /// The same for an image that is not needed again.
+    /// Like [`Disk::restore`], but consumes the image.
     pub fn boot(&mut self, host: &Host, image: Image) {
-        run(host, words!["umount", "--lazy", &self.at]);
+        run(host, words!["umount", "--lazy", &self.mount_point]);
         run(host, words!["rm", "-f", &self.current]);
         self.current = image.0;
         self.mount(host);
     }
 
-    fn image_of(&mut self, host: &Host, image: &Image) -> PathBuf {
-        let copy = self.shelf.join(format!("{}.img", self.images));
-        self.images += 1;
+    fn clone_image(&mut self, host: &Host, image: &Image) -> PathBuf {
+        let copy = self.image_store.join(format!("{}.img", self.image_count));
+        self.image_count += 1;
         run(host, words!["cp", "--reflink=always", &image.0, &copy]);
         copy
     }

@@ -1,4 +1,4 @@
-//! One run of the product's binary on a host, and everything it says.
+//! Runs the product's binary on a test host and collects its output.
 
 use crate::hosts::{Host, kill, only_child};
 use crate::lab::understudy;
@@ -12,64 +12,64 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long an engine may take for what should be prompt (start, connect, end). Generous:
-/// the machine may be busy; scenarios that measure time do so themselves.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout for operations that should be prompt (start, connect, exit). It is generous because
+/// the machine may be busy; scenarios that check timing use their own limits.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A line of standard output: `{"event":"ready"}` or a change of state.
+/// A line of standard output: `{"event":"ready"}` or a state change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Said {
-    /// `ready`
+pub enum OutputEvent {
+    /// The `ready` event.
     Ready,
-    /// A state line.
+    /// A state change.
     State {
         state: String,
         data: String,
         reason: String,
         reason_code: String,
     },
-    /// Anything else.
+    /// Any other line.
     Other(String),
 }
 
-impl Said {
-    /// What a line says.
-    pub(crate) fn parse(line: &str) -> Said {
+impl OutputEvent {
+    /// Parses one line of output.
+    pub(crate) fn parse(line: &str) -> OutputEvent {
         let Ok(value) = serde_json::from_str::<Value>(line) else {
-            return Said::Other(line.to_owned());
+            return OutputEvent::Other(line.to_owned());
         };
-        let word = |key: &str| value[key].as_str().unwrap_or_default().to_owned();
-        match word("event").as_str() {
-            "ready" if value["schema"] == 1 => Said::Ready,
-            "state" if value["schema"] == 1 => Said::State {
-                state: word("state"),
-                data: word("data"),
-                reason: word("reason"),
-                reason_code: word("reason_code"),
+        let field = |key: &str| value[key].as_str().unwrap_or_default().to_owned();
+        match field("event").as_str() {
+            "ready" if value["schema"] == 1 => OutputEvent::Ready,
+            "state" if value["schema"] == 1 => OutputEvent::State {
+                state: field("state"),
+                data: field("data"),
+                reason: field("reason"),
+                reason_code: field("reason_code"),
             },
-            _ => Said::Other(line.to_owned()),
+            _ => OutputEvent::Other(line.to_owned()),
         }
     }
 
-    /// True for a change to `state`.
-    pub fn is_state(&self, wanted: &str) -> bool {
-        matches!(self, Said::State { state, .. } if state == wanted)
+    /// Returns true if this is a change to the given state.
+    pub fn is_state(&self, expected: &str) -> bool {
+        matches!(self, OutputEvent::State { state, .. } if state == expected)
     }
 }
 
 #[derive(Default)]
-struct Heard {
-    lines: Vec<Said>,
+struct CollectedOutput {
+    lines: Vec<OutputEvent>,
     closed: bool,
 }
 
-/// How an engine is to be started.
+/// A builder for starting an engine.
 #[derive(Debug)]
-pub struct Start {
-    /// The command, complete but for its streams.
+pub struct EngineBuilder {
+    /// The command, without its standard streams.
     pub command: Command,
-    /// Where standard error goes instead of into the log.
-    errors: Option<Stdio>,
+    /// If set, standard error goes here instead of to the log file.
+    stderr: Option<Stdio>,
     name: String,
     log: PathBuf,
 }
@@ -78,152 +78,162 @@ pub struct Start {
 pub struct Engine {
     child: Child,
     pid: i32,
-    heard: Arc<(Mutex<Heard>, Condvar)>,
-    /// What it wrote to standard error.
+    output: Arc<(Mutex<CollectedOutput>, Condvar)>,
+    /// The file that receives its standard error.
     pub log: PathBuf,
     name: String,
 }
 
-/// A log on a disk without room.
+/// Returns a log destination that behaves like a full disk.
 pub fn full_disk() -> Stdio {
     File::options()
         .write(true)
         .open("/dev/full")
-        .expect("there is /dev/full")
+        .expect("open /dev/full")
         .into()
 }
 
-/// A log whose reader is gone.
+/// Returns a log destination whose reader has exited.
 pub fn closed_pipe() -> Stdio {
-    std::io::pipe().expect("make a pipe").1.into()
+    std::io::pipe().expect("create a pipe").1.into()
 }
 
-/// `understudy` on `host` with that host's own state and run directories.
+/// Returns a command that runs `understudy` on `host` with that host's state, run and configuration
+/// directories.
 pub fn command(host: &Host) -> Command {
     command_under(host, &[])
 }
 
-/// The same under a wrapper such as `prlimit --nofile=256`, which must end in exec.
+/// Like [`command`], under a wrapper such as `prlimit --nofile=256`. The wrapper must `exec` the
+/// program.
 fn command_under(host: &Host, wrapper: &[String]) -> Command {
-    let mut words = wrapper
+    let mut argv = wrapper
         .iter()
         .map(OsString::from)
         .chain([understudy().as_os_str().to_owned()]);
-    let mut command = host.command(words.next().expect("at least the binary"));
-    command.args(words).env("NO_COLOR", "1");
-    for place in ["state", "run", "config"] {
-        let dir = host.dir.join(place);
-        fs::create_dir_all(&dir).expect("create the host's places");
-        command.arg(format!("--{place}")).arg(dir);
+    let mut command = host.command(argv.next().expect("the command includes the binary"));
+    command.args(argv).env("NO_COLOR", "1");
+    for name in ["state", "run", "config"] {
+        let dir = host.dir.join(name);
+        fs::create_dir_all(&dir).expect("create the host's directories");
+        command.arg(format!("--{name}")).arg(dir);
     }
     command
 }
 
-impl Start {
-    /// `understudy VERB DIR ... --json` on `host`.
-    pub fn new(host: &Host, verb: &str, dir: &Path) -> Start {
-        Start::under(host, &[], verb, dir)
+impl EngineBuilder {
+    /// Prepares `understudy VERB DIR ... --json` on `host`.
+    pub fn new(host: &Host, verb: &str, dir: &Path) -> EngineBuilder {
+        EngineBuilder::with_wrapper(host, &[], verb, dir)
     }
 
-    /// `understudy VERB ... --json` on `host`.
-    pub fn plain(host: &Host, verb: &str) -> Start {
+    /// Prepares `understudy VERB ... --json` on `host`.
+    pub fn without_dir(host: &Host, verb: &str) -> EngineBuilder {
         let mut command = command_under(host, &[]);
         command.arg(verb).arg("--json");
         let name = format!("{}-{verb}", host.name);
         let log = host.dir.with_file_name(format!("{name}.log"));
-        Start {
+        EngineBuilder {
             command,
-            errors: None,
+            stderr: None,
             name,
             log,
         }
     }
 
-    /// Any program on `host`; `name` is that of its log.
-    pub fn program(host: &Host, program: &str, name: &str) -> Start {
+    /// Prepares an arbitrary program on `host`. `name` is the name of its log.
+    pub fn program(host: &Host, program: &str, name: &str) -> EngineBuilder {
         let log = host.dir.with_file_name(format!("{name}.log"));
-        Start {
+        EngineBuilder {
             command: host.command(program),
-            errors: None,
+            stderr: None,
             name: name.to_owned(),
             log,
         }
     }
 
-    /// The same under a wrapper, for example one that sets limits.
-    pub fn under(host: &Host, wrapper: &[String], verb: &str, dir: &Path) -> Start {
+    /// Like [`EngineBuilder::new`], under a wrapper, for example one that sets resource limits.
+    pub fn with_wrapper(host: &Host, wrapper: &[String], verb: &str, dir: &Path) -> EngineBuilder {
         let mut command = command_under(host, wrapper);
         command.arg(verb).arg(dir).arg("--json");
         let name = format!("{}-{verb}", host.name);
         let log = host.dir.with_file_name(format!("{name}.log"));
-        Start {
+        EngineBuilder {
             command,
-            errors: None,
+            stderr: None,
             name,
             log,
         }
     }
 
-    /// Adds words to the command line.
-    pub fn args<S: AsRef<std::ffi::OsStr>>(mut self, words: impl IntoIterator<Item = S>) -> Start {
-        self.command.args(words);
+    /// Appends arguments to the command line.
+    pub fn args<S: AsRef<std::ffi::OsStr>>(
+        mut self,
+        arguments: impl IntoIterator<Item = S>,
+    ) -> EngineBuilder {
+        self.command.args(arguments);
         self
     }
 
-    /// Sets a variable of the environment.
-    pub fn env(mut self, key: &str, value: &str) -> Start {
+    /// Sets an environment variable.
+    pub fn env(mut self, key: &str, value: &str) -> EngineBuilder {
         self.command.env(key, value);
         self
     }
 
-    /// Its log goes there, where nobody reads it.
-    pub fn unread(mut self, errors: Stdio) -> Start {
-        self.errors = Some(errors);
+    /// Redirects standard error to `stderr` instead of the log file.
+    pub fn redirect_stderr(mut self, stderr: Stdio) -> EngineBuilder {
+        self.stderr = Some(stderr);
         self
     }
 
-    /// Starts it.
+    /// Starts the process.
     pub fn spawn(mut self) -> Engine {
         let log = File::options()
             .create(true)
             .append(true)
             .open(&self.log)
             .expect("open the log");
-        let errors = self.errors.unwrap_or_else(|| log.into());
+        let stderr = self.stderr.unwrap_or_else(|| log.into());
         let mut child = self
             .command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(errors)
+            .stderr(stderr)
             .spawn()
             .expect("run nsenter");
-        let heard = Arc::new((Mutex::new(Heard::default()), Condvar::new()));
+        let output = Arc::new((Mutex::new(CollectedOutput::default()), Condvar::new()));
         let stdout = child.stdout.take().expect("stdout is piped");
-        listen(
+        spawn_stdout_reader(
             stdout,
-            heard.clone(),
+            output.clone(),
             format!("{}.said.log", self.log.display()),
         );
-        let pid = wait_for(PATIENCE, || {
-            only_child(child.id()).or_else(|| ended(&mut child))
+        let pid = wait_for(DEFAULT_TIMEOUT, || {
+            only_child(child.id()).or_else(|| exited_pid(&mut child))
         });
         let pid = pid.expect("nsenter forks");
         Engine {
             child,
             pid,
-            heard,
+            output,
             log: self.log,
             name: self.name,
         }
     }
 }
 
-/// A process that ended before it was looked at has no child any more; 0 stands for it.
-fn ended(child: &mut Child) -> Option<i32> {
+/// Returns the placeholder PID 0 if the process has already exited, in which case it has no child
+/// to find.
+fn exited_pid(child: &mut Child) -> Option<i32> {
     child.try_wait().expect("wait for a child").map(|_| 0)
 }
 
-fn listen(stdout: ChildStdout, heard: Arc<(Mutex<Heard>, Condvar)>, copy: String) {
+fn spawn_stdout_reader(
+    stdout: ChildStdout,
+    output: Arc<(Mutex<CollectedOutput>, Condvar)>,
+    copy: String,
+) {
     let mut copy = File::options()
         .create(true)
         .append(true)
@@ -231,25 +241,25 @@ fn listen(stdout: ChildStdout, heard: Arc<(Mutex<Heard>, Condvar)>, copy: String
         .expect("open the copy of stdout");
     std::thread::spawn(move || {
         for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-            // A copy for humans only.
+            // The copy is only for debugging, so errors are ignored.
             let _ = std::io::Write::write_all(&mut copy, format!("{line}\n").as_bytes());
-            heard
+            output
                 .0
                 .lock()
                 .expect("no panic under this lock")
                 .lines
-                .push(Said::parse(&line));
-            heard.1.notify_all();
+                .push(OutputEvent::parse(&line));
+            output.1.notify_all();
         }
-        heard.0.lock().expect("no panic under this lock").closed = true;
-        heard.1.notify_all();
+        output.0.lock().expect("no panic under this lock").closed = true;
+        output.1.notify_all();
     });
 }
 
 impl Engine {
-    /// Lines so far; a later `wait_since` looks only at what comes after.
+    /// Returns the number of lines so far, for use as the starting point of `wait_since`.
     pub fn mark(&self) -> usize {
-        self.heard
+        self.output
             .0
             .lock()
             .expect("no panic under this lock")
@@ -257,105 +267,112 @@ impl Engine {
             .len()
     }
 
-    /// Everything said since `mark`.
-    pub fn said_since(&self, mark: usize) -> Vec<Said> {
-        self.heard.0.lock().expect("no panic under this lock").lines[mark..].to_vec()
+    /// Returns all events since `mark`.
+    pub fn events_since(&self, mark: usize) -> Vec<OutputEvent> {
+        self.output
+            .0
+            .lock()
+            .expect("no panic under this lock")
+            .lines[mark..]
+            .to_vec()
     }
 
-    /// Waits for a line after `mark` that fits.
+    /// Waits for an event after `mark` that satisfies `predicate`.
     pub fn wait_since(
         &self,
         mark: usize,
-        what: &str,
-        limit: Duration,
-        fits: impl Fn(&Said) -> bool,
-    ) -> Said {
-        let (lock, changed) = &*self.heard;
-        let end = Instant::now() + limit;
-        let mut heard = lock.lock().expect("no panic under this lock");
+        description: &str,
+        timeout: Duration,
+        predicate: impl Fn(&OutputEvent) -> bool,
+    ) -> OutputEvent {
+        let (lock, changed) = &*self.output;
+        let deadline = Instant::now() + timeout;
+        let mut output = lock.lock().expect("no panic under this lock");
         loop {
-            if let Some(said) = heard.lines[mark..].iter().find(|said| fits(said)) {
-                return said.clone();
+            if let Some(event) = output.lines[mark..].iter().find(|event| predicate(event)) {
+                return event.clone();
             }
-            let left = end.saturating_duration_since(Instant::now());
-            if heard.closed || left.is_zero() {
-                let lines = heard.lines[mark..].to_vec();
-                let why = if heard.closed {
-                    "it ended".to_owned()
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if output.closed || remaining.is_zero() {
+                let lines = output.lines[mark..].to_vec();
+                let reason = if output.closed {
+                    "the process exited".to_owned()
                 } else {
-                    format!("within {limit:?}")
+                    format!("timed out after {timeout:?}")
                 };
-                drop(heard);
+                drop(output);
                 panic!(
-                    "{}: no {what} ({why}); it said {lines:?}; stderr: {}",
+                    "{}: no {description} ({reason}); events: {lines:?}; stderr: {}",
                     self.name,
                     self.stderr()
                 );
             }
-            heard = changed
-                .wait_timeout(heard, left)
+            output = changed
+                .wait_timeout(output, remaining)
                 .expect("no panic under this lock")
                 .0;
         }
     }
 
-    /// Waits for `ready`.
+    /// Waits for the `ready` event.
     pub fn wait_ready(&self) {
-        self.wait_since(0, "`ready`", PATIENCE, |said| *said == Said::Ready);
+        self.wait_since(0, "`ready`", DEFAULT_TIMEOUT, |event| {
+            *event == OutputEvent::Ready
+        });
     }
 
-    /// Waits until the engine is in `state` with `data` (the last state line says so). Once it is ready only
-    /// what it says after that counts: then it says its state again.
-    pub fn wait_state(&self, state: &str, data: &str) -> Said {
-        let (lock, changed) = &*self.heard;
-        let end = Instant::now() + PATIENCE;
-        let mut heard = lock.lock().expect("no panic under this lock");
+    /// Waits until the latest state event reports `state` and `data`. After `ready`, earlier events
+    /// are ignored, because the engine then reports its state again.
+    pub fn wait_state(&self, state: &str, data: &str) -> OutputEvent {
+        let (lock, changed) = &*self.output;
+        let deadline = Instant::now() + DEFAULT_TIMEOUT;
+        let mut output = lock.lock().expect("no panic under this lock");
         loop {
-            let since = heard
+            let since = output
                 .lines
                 .iter()
-                .position(|said| *said == Said::Ready)
+                .position(|event| *event == OutputEvent::Ready)
                 .unwrap_or(0);
-            let last = heard.lines[since..]
+            let last = output.lines[since..]
                 .iter()
                 .rev()
-                .find(|said| matches!(said, Said::State { .. }));
+                .find(|event| matches!(event, OutputEvent::State { .. }));
             match last {
                 Some(
-                    said @ Said::State {
+                    event @ OutputEvent::State {
                         state: s, data: d, ..
                     },
-                ) if s == state && d == data => return said.clone(),
+                ) if s == state && d == data => return event.clone(),
                 _ => {}
             }
-            let left = end.saturating_duration_since(Instant::now());
-            if heard.closed || left.is_zero() {
-                let lines = heard.lines.clone();
-                drop(heard);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if output.closed || remaining.is_zero() {
+                let lines = output.lines.clone();
+                drop(output);
                 panic!(
-                    "{}: never {state} {data}; it said {lines:?}; stderr: {}",
+                    "{}: never reached {state} {data}; events: {lines:?}; stderr: {}",
                     self.name,
                     self.stderr()
                 );
             }
-            heard = changed
-                .wait_timeout(heard, left)
+            output = changed
+                .wait_timeout(output, remaining)
                 .expect("no panic under this lock")
                 .0;
         }
     }
 
-    /// What it wrote to standard error so far.
+    /// Returns everything written to standard error so far.
     pub fn stderr(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// The engine's process id as the test process sees it.
+    /// Returns the engine's PID in the test process's PID namespace.
     pub fn pid(&self) -> i32 {
         self.pid
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP and waits until the process has stopped.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
         let stat = format!("/proc/{}/stat", self.pid);
@@ -367,44 +384,45 @@ impl Engine {
             })
         };
         assert!(
-            wait_for(PATIENCE, stopped).is_some(),
-            "{}: SIGSTOP has no effect",
+            wait_for(DEFAULT_TIMEOUT, stopped).is_some(),
+            "{}: the process did not stop on SIGSTOP",
             self.name
         );
     }
 
-    /// A signal that must arrive: a scenario whose signals go nowhere waits for its deadline.
+    /// Sends a signal and panics if that fails. A lost signal would otherwise surface only as a
+    /// timeout of the scenario.
     fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.pid)
-            .unwrap_or_else(|| panic!("{}: its process is not known", self.name));
+        let pid =
+            Pid::from_raw(self.pid).unwrap_or_else(|| panic!("{}: its PID is unknown", self.name));
         kill_process(pid, signal)
-            .unwrap_or_else(|why| panic!("{}: no {signal:?}: {why}", self.name));
+            .unwrap_or_else(|err| panic!("{}: failed to send {signal:?}: {err}", self.name));
     }
 
-    /// SIGCONT. nsenter stops itself along with its child and must be woken too.
+    /// Sends SIGCONT. `nsenter` stops itself along with its child and must be woken too.
     pub fn thaw(&self) {
         kill(self.pid, Signal::CONT);
         kill(self.child.id() as i32, Signal::CONT);
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         kill(self.pid, Signal::KILL);
-        // nsenter may be about to stop itself like its child, after any one SIGCONT.
-        let ended = wait_for(PATIENCE, || {
+        // `nsenter` may stop itself just after any single SIGCONT, so keep sending it.
+        let status = wait_for(DEFAULT_TIMEOUT, || {
             kill(self.child.id() as i32, Signal::CONT);
             self.child.try_wait().ok().flatten()
         });
-        if ended.is_none() {
-            eprintln!("{}: its nsenter does not end", self.name);
+        if status.is_none() {
+            eprintln!("{}: its nsenter process did not exit", self.name);
         }
         self.pid = 0;
     }
 
-    /// SIGTERM; the engine must drain and exit 0.
+    /// Sends SIGTERM and asserts that the engine drains and exits with 0.
     pub fn stop(&mut self) {
         self.signal(Signal::TERM);
-        let status = self.wait_exit(PATIENCE);
+        let status = self.wait_exit(DEFAULT_TIMEOUT);
         assert!(
             status.success(),
             "{}: {status} after SIGTERM: {}",
@@ -413,33 +431,33 @@ impl Engine {
         );
     }
 
-    /// Waits for the process to end by itself.
-    pub fn wait_exit(&mut self, limit: Duration) -> ExitStatus {
-        let status = wait_for(limit, || self.child.try_wait().expect("wait for a child"));
+    /// Waits for the process to exit on its own.
+    pub fn wait_exit(&mut self, timeout: Duration) -> ExitStatus {
+        let status = wait_for(timeout, || self.child.try_wait().expect("wait for a child"));
         let threads = if status.is_some() {
             String::new()
         } else {
-            threads(self.pid)
+            describe_threads(self.pid)
         };
         self.pid = if status.is_some() { 0 } else { self.pid };
         status.unwrap_or_else(|| {
             panic!(
-                "{}: still running after {limit:?}; its threads: {threads}; stderr: {}",
+                "{}: still running after {timeout:?}; its threads: {threads}; stderr: {}",
                 self.name,
                 self.stderr()
             )
         })
     }
 
-    /// True while the process runs.
+    /// Returns true while the process is running.
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("wait for a child").is_none()
     }
 
-    /// The engine must refuse to start, before it is ready: exit code 3 (refused) and a last line on
-    /// standard error that holds all `words`.
-    pub fn must_refuse(mut self, words: &[&str]) {
-        let status = self.wait_exit(PATIENCE);
+    /// Asserts that the engine refuses to start before it is ready: it exits with 3, and the last
+    /// line of standard error contains all of `keywords`.
+    pub fn assert_refuses(mut self, keywords: &[&str]) {
+        let status = self.wait_exit(DEFAULT_TIMEOUT);
         let stderr = self.stderr();
         assert_eq!(
             status.code(),
@@ -448,47 +466,47 @@ impl Engine {
             self.name
         );
         assert!(
-            !self.said_since(0).contains(&Said::Ready),
-            "{}: was ready before it refused",
+            !self.events_since(0).contains(&OutputEvent::Ready),
+            "{}: reported ready before it refused",
             self.name
         );
         let last = stderr.lines().last().unwrap_or_default().to_lowercase();
-        for word in words {
+        for keyword in keywords {
             assert!(
-                last.contains(&word.to_lowercase()),
-                "{}: `{word}` is not in: {stderr}",
+                last.contains(&keyword.to_lowercase()),
+                "{}: `{keyword}` is missing from: {stderr}",
                 self.name
             );
         }
     }
 
-    /// The engine must tell, in a state's reason or on standard error, why it does not replicate;
-    /// it may end with exit code 3 or go on waiting. One of `words` has to be there.
-    pub fn must_explain(&mut self, words: &[&str]) {
-        let fits = |text: &str| {
-            words
+    /// Asserts that the engine does not replicate and reports the reason, in a state event or on
+    /// standard error, with at least one of `keywords`. It may exit with 3 or keep waiting.
+    pub fn assert_explains(&mut self, keywords: &[&str]) {
+        let has_keyword = |text: &str| {
+            keywords
                 .iter()
-                .any(|word| text.to_lowercase().contains(&word.to_lowercase()))
+                .any(|keyword| text.to_lowercase().contains(&keyword.to_lowercase()))
         };
-        let told = wait_for(PATIENCE, || {
-            let said = self.said_since(0);
-            let reason = said
-                .iter()
-                .any(|said| matches!(said, Said::State { reason, .. } if fits(reason)));
-            (reason || fits(&self.stderr())).then_some(())
+        let explained = wait_for(DEFAULT_TIMEOUT, || {
+            let events = self.events_since(0);
+            let reason = events.iter().any(
+                |events| matches!(events, OutputEvent::State { reason, .. } if has_keyword(reason)),
+            );
+            (reason || has_keyword(&self.stderr())).then_some(())
         });
-        let said = self.said_since(0);
+        let events = self.events_since(0);
         assert!(
-            told.is_some(),
-            "{}: none of {words:?} in {said:?} {}",
+            explained.is_some(),
+            "{}: none of {keywords:?} in {events:?} {}",
             self.name,
             self.stderr()
         );
         assert!(
-            !said
+            !events
                 .iter()
                 .any(|s| s.is_state("PRIM") || s.is_state("SECOND")),
-            "{}: replicates: {said:?}",
+            "{}: is replicating unexpectedly: {events:?}",
             self.name
         );
         if let Some(status) = self.child.try_wait().expect("wait for a child") {
@@ -505,13 +523,14 @@ impl Drop for Engine {
     }
 }
 
-/// What the threads of a process wait for in the kernel: why it does not end.
-fn threads(pid: i32) -> String {
+/// Describes where each thread of a process is blocked in the kernel, to diagnose a process that
+/// does not exit.
+fn describe_threads(pid: i32) -> String {
     let tasks = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
         .flatten();
-    let of = |task: fs::DirEntry| {
+    let describe_task = |task: fs::DirEntry| {
         let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
         let frames: Vec<String> = read("stack")
             .lines()
@@ -525,17 +544,17 @@ fn threads(pid: i32) -> String {
             frames.join(" < ")
         )
     };
-    tasks.map(of).collect()
+    tasks.map(describe_task).collect()
 }
 
-/// Asks until there is an answer; `None` when time is up.
-pub fn wait_for<T>(limit: Duration, mut ask: impl FnMut() -> Option<T>) -> Option<T> {
-    let end = Instant::now() + limit;
+/// Calls `poll` until it returns `Some`. Returns `None` on timeout.
+pub fn wait_for<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(answer) = ask() {
-            return Some(answer);
+        if let Some(value) = poll() {
+            return Some(value);
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return None;
         }
         std::thread::sleep(Duration::from_millis(5));

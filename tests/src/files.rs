@@ -1,4 +1,4 @@
-//! Files for tests to replicate.
+//! Test data for replication.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, PermissionsExt, chown, lchown, symlink};
 use std::path::Path;
 use std::process::Command;
 
-/// Copies everything below `from`, as it is, to a new directory.
+/// Copies the tree `from` to the new directory `to`, preserving all attributes and holes.
 pub fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir(to).expect("create the copy");
     let copied = Command::new("cp")
@@ -17,8 +17,8 @@ pub fn copy_tree(from: &Path, to: &Path) {
     assert!(copied.expect("run cp").success());
 }
 
-/// Fills `root` with one of everything that is to be kept.
-pub fn varied_tree(root: &Path) {
+/// Fills `root` with one example of every file type and attribute that must be replicated.
+pub fn create_varied_tree(root: &Path) {
     let write =
         |name: &str, content: &[u8]| fs::write(root.join(name), content).expect("write a file");
     fs::create_dir_all(root.join("deep/er")).expect("create directories");
@@ -42,14 +42,17 @@ pub fn varied_tree(root: &Path) {
     write("big", &pattern(1 << 20));
     fs::hard_link(root.join("link-a"), root.join("link-b")).expect("link");
     symlink("plain", root.join("symlink")).expect("link");
-    sparse(&root.join("sparse"), 1 << 20);
+    create_sparse_file(&root.join("sparse"), 1 << 20);
     fs::set_permissions(root.join("acl"), PermissionsExt::from_mode(0o640)).expect("chmod");
     fs::set_permissions(root.join("big"), PermissionsExt::from_mode(0o4755)).expect("chmod");
     chown(root.join("deep"), Some(1234), Some(4321)).expect("chown");
     lchown(root.join("symlink"), Some(1234), Some(4321)).expect("chown");
-    let at = |name: &str| root.join(name).into_os_string();
-    run("mkfifo", [at("fifo")]);
-    run("mknod", [at("null"), "c".into(), "1".into(), "3".into()]);
+    let path_of = |name: &str| root.join(name).into_os_string();
+    run("mkfifo", [path_of("fifo")]);
+    run(
+        "mknod",
+        [path_of("null"), "c".into(), "1".into(), "3".into()],
+    );
     run(
         "setfattr",
         [
@@ -57,40 +60,43 @@ pub fn varied_tree(root: &Path) {
             "user.one".into(),
             "-v".into(),
             "1".into(),
-            at("xattr"),
+            path_of("xattr"),
         ],
     );
-    run("setfacl", ["-m".into(), "u:77:r,g:88:rw".into(), at("acl")]);
     run(
         "setfacl",
-        ["-d".into(), "-m".into(), "u:77:rwx".into(), at("deep")],
+        ["-m".into(), "u:77:r,g:88:rw".into(), path_of("acl")],
+    );
+    run(
+        "setfacl",
+        ["-d".into(), "-m".into(), "u:77:rwx".into(), path_of("deep")],
     );
 }
 
-/// A file of `size` bytes with data in its first 4 KiB and in its middle only.
-fn sparse(path: &Path, size: u64) {
+/// Creates a file of `size` bytes that has data only in its first 4 KiB and in its middle.
+fn create_sparse_file(path: &Path, size: u64) {
     let file = fs::File::create(path).expect("create a file");
-    file.set_len(size).expect("size a file");
+    file.set_len(size).expect("set the file size");
     file.write_all_at(&pattern(4096), 0).expect("write");
     file.write_all_at(&pattern(4096), size / 2).expect("write");
 }
 
-/// Bytes that differ from block to block.
+/// Returns `size` bytes that differ from block to block.
 pub fn pattern(size: usize) -> Vec<u8> {
     (0..size).map(|i| (i / 4096 + i % 251) as u8).collect()
 }
 
-fn run(program: &str, words: impl IntoIterator<Item = std::ffi::OsString>) {
-    let status = Command::new(program).args(words).status();
+fn run(program: &str, args: impl IntoIterator<Item = std::ffi::OsString>) {
+    let status = Command::new(program).args(args).status();
     assert!(
         status.is_ok_and(|s| s.success()),
-        "{program} failed: were the packages of tests/setup installed?"
+        "{program} failed; run tests/setup to install the required packages"
     );
 }
 
 /// Inverts three bytes at `offset` and restores the modification time, as a failing disk would.
 /// Returns the resulting content.
-pub fn rot(path: &Path, offset: usize) -> Vec<u8> {
+pub fn corrupt_silently(path: &Path, offset: usize) -> Vec<u8> {
     let file = fs::File::options().write(true).open(path).expect("open");
     let time = file.metadata().and_then(|meta| meta.modified());
     let mut content = fs::read(path).expect("read");

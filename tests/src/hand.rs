@@ -1,21 +1,24 @@
-//! The tests' hand inside a host: its first process (`init NAME`), or one that does to files what it is told on standard
-//! input (`act`, see `model`), the application of a cluster (`till ADDRESS DIR...`), or the first process of a virtual
-//! machine (`machine`, see `machines`).
+//! The `hand` helper program, which the tests run inside hosts. Its modes are:
+//!
+//! - `init NAME`: the init process of a host
+//! - `act`: performs the file operations that it reads from stdin (see `model`)
+//! - `till ADDRESS DIR...` and `records ADDRESS DIR...`: applications for cluster tests
+//! - `machine`: the init process of a virtual machine (see `machines`)
 
-/// Does what `words` say until it ends; false if that is nothing a hand does.
-pub fn run(words: &[&str]) -> bool {
-    match *words {
+/// Runs the mode that `args` selects. Returns false if the arguments are invalid.
+pub fn run(args: &[&str]) -> bool {
+    match *args {
         ["init", name] => {
-            testbed::host::first_process(name, false).expect("be a host's first process")
+            testbed::host::run_init(name, false).expect("run the host's init process")
         }
         ["till", address, ref roots @ ..] if !roots.is_empty() => {
-            crate::cluster::till::serve(roots, address)
+            crate::cluster::ledger_server::serve(roots, address)
         }
         ["records", address, ref roots @ ..] if !roots.is_empty() => {
             crate::fault_injection::server::serve(roots, address)
         }
-        ["act"] => crate::model::act::serve(),
-        ["machine"] => crate::machines::inside::serve(),
+        ["act"] => crate::model::actor::serve(),
+        ["machine"] => crate::machines::guest_agent::serve(),
         _ => return false,
     }
     true

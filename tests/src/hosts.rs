@@ -1,5 +1,8 @@
-//! Hosts: each has its own network, mounts, processes and name, and can lose its power or a link.
-//! They are those of `testbed`, bound to a scenario's deadline and directory; what fails here is a panic.
+//! Simulated hosts. Each has its own network, mount and PID namespaces and host name, and can lose
+//! power or a link.
+//!
+//! They wrap the hosts of `testbed` and tie them to a scenario's deadline and directory. Every
+//! failure panics.
 
 pub use testbed::host::kill;
 
@@ -12,24 +15,24 @@ use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// One machine.
+/// A simulated machine.
 #[derive(Debug)]
 pub struct Host {
-    /// Its name within the scenario, also its host name (`us-PID-N-NAME`).
+    /// The name within the scenario. The host name is `us-PID-N-NAME`.
     pub name: String,
-    /// Its own directory on the real disk (shared by nobody else).
+    /// The host's private directory on the real disk.
     pub dir: PathBuf,
     lab: Arc<Lab>,
     pub(crate) inner: testbed::host::Host,
     nics: AtomicU8,
 }
 
-/// A cable between two hosts.
+/// A point-to-point link between two hosts.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
-    /// Interface number on the first host, and its address.
+    /// The interface number and address on the first host.
     pub first: (u8, Ipv4Addr),
-    /// The same on the second.
+    /// The interface number and address on the second host.
     pub second: (u8, Ipv4Addr),
 }
 
@@ -40,10 +43,11 @@ impl Lab {
         fs::create_dir_all(&dir).expect("create the host's directory");
         let log = fs::File::create(self.dir.join(format!("{name}-host.log")))
             .expect("create the host's log");
-        let full = format!("us-{}-{name}", short(&self.id));
-        let inner =
-            testbed::host::Host::start(|first| first.arg(hand()).args(["init", &full]).stderr(log))
-                .expect("start a host");
+        let host_name = format!("us-{}-{name}", short_id(&self.id));
+        let inner = testbed::host::Host::start(|first| {
+            first.arg(hand()).args(["init", &host_name]).stderr(log)
+        })
+        .expect("start a host");
         self.register(inner.pid());
         Host {
             name: name.to_owned(),
@@ -54,10 +58,11 @@ impl Lab {
         }
     }
 
-    /// Lays a cable between two hosts: network `10.77.N.0/24`, the first host is `.1`.
+    /// Connects two hosts with the network `10.77.N.0/24`. The first host gets `.1` and the second
+    /// `.2`.
     pub fn link(&self, first: &Host, second: &Host) -> Link {
         let network = new_network();
-        let ends = self.cable(first, second);
+        let ends = self.create_veth_pair(first, second);
         let link = Link {
             first: (ends[0], Ipv4Addr::new(10, 77, network, 1)),
             second: (ends[1], Ipv4Addr::new(10, 77, network, 2)),
@@ -76,8 +81,9 @@ impl Lab {
         link
     }
 
-    /// A cable without addresses, and both ends down; the numbers of the interfaces.
-    pub fn cable(&self, first: &Host, second: &Host) -> [u8; 2] {
+    /// Creates a veth pair without addresses and with both ends down. Returns the interface
+    /// numbers.
+    pub fn create_veth_pair(&self, first: &Host, second: &Host) -> [u8; 2] {
         let ends = [first, second].map(|host| host.nics.fetch_add(1, Ordering::Relaxed));
         let status = Command::new("ip")
             .args([
@@ -99,19 +105,20 @@ impl Lab {
             ])
             .status()
             .expect("run ip");
-        assert!(status.success(), "no veth pair");
+        assert!(status.success(), "failed to create a veth pair");
         ends
     }
 }
 
-/// Number of a network that no other hosts of this test process have.
+/// Returns a network number that is unique within this test process.
 pub fn new_network() -> u8 {
     static NETWORK: AtomicU8 = AtomicU8::new(0);
     NETWORK.fetch_add(1, Ordering::Relaxed)
 }
 
 impl Host {
-    /// Every process of the host, as this machine numbers it, with its command line; not its first process.
+    /// Returns the PID, as seen by the test process, and the command line of every process in the
+    /// host except init.
     pub fn processes(&self) -> Vec<(i32, String)> {
         let line = |pid: i32| {
             let bytes = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -120,38 +127,39 @@ impl Host {
         self.inner.processes().into_iter().map(line).collect()
     }
 
-    /// A command that will run inside this host.
+    /// Returns a command that runs inside this host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         self.inner.command(program)
     }
 
-    /// Runs a command to its end, whatever that is.
-    pub fn try_run<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Output {
-        let mut words = words.into_iter();
-        let program = words.next().expect("a command has a name");
+    /// Runs a command and returns its output, regardless of its exit status.
+    pub fn try_run<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Output {
+        let mut args = args.into_iter();
+        let program = args.next().expect("a command has a name");
         self.command(program)
-            .args(words)
+            .args(args)
             .stdin(Stdio::null())
             .output()
             .expect("run nsenter")
     }
 
-    /// Runs a command that must succeed; gives its standard output.
-    pub fn run<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> String {
-        let words: Vec<_> = words.into_iter().map(|w| w.as_ref().to_owned()).collect();
-        let output = self.try_run(&words);
+    /// Runs a command that must succeed, and returns its stdout.
+    pub fn run<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> String {
+        let args: Vec<_> = args.into_iter().map(|w| w.as_ref().to_owned()).collect();
+        let output = self.try_run(&args);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.success(),
-            "{}: {words:?}: {}\n{stdout}{stderr}",
+            "{}: {args:?}: {}\n{stdout}{stderr}",
             self.name,
             output.status
         );
         stdout
     }
 
-    /// `path` as this host sees it, for the test process. Gone when the host is.
+    /// Returns the path through which the test process reaches `path` in this host. It is valid
+    /// while the host is up.
     pub fn view(&self, path: &Path) -> PathBuf {
         let relative = path.strip_prefix("/").expect("paths on hosts are absolute");
         Path::new("/proc")
@@ -160,18 +168,19 @@ impl Host {
             .join(relative)
     }
 
-    /// Ends every process of the host at once, as a power cut does (what was written stays).
+    /// Kills all processes of the host at once. Unlike a real power cut, this loses no written
+    /// data.
     pub fn power_off(&mut self) {
-        self.lab.forget(self.inner.pid());
+        self.lab.unregister(self.inner.pid());
         self.inner.power_off();
     }
 
-    /// The process everything on this host depends on: SIGKILL to it is a power cut.
-    pub fn first_process(&self) -> i32 {
+    /// Returns the PID of the host's init process. Killing it powers the host off.
+    pub fn init_pid(&self) -> i32 {
         self.inner.pid()
     }
 
-    /// True until the power is off.
+    /// Returns true until the host is powered off.
     pub fn is_up(&self) -> bool {
         Path::new("/proc")
             .join(self.inner.pid().to_string())
@@ -179,26 +188,26 @@ impl Host {
             .exists()
     }
 
-    /// Drops everything that arrives on interface `number`: one direction of the link is cut.
-    pub fn deafen(&self, number: u8) {
-        self.lose(number, "");
+    /// Drops all packets that arrive on interface `number`, which cuts one direction of the link.
+    pub fn block_incoming(&self, number: u8) {
+        self.drop_incoming(number, "");
     }
 
-    /// Drops what arrives on interface `number` and fits `what`, in nft's words: as a switch with a small MTU does, without a
-    /// word to anybody (`meta length > 1200`).
-    pub fn lose(&self, number: u8, what: &str) {
+    /// Silently drops the packets that arrive on interface `number` and match the nft expression
+    /// `condition`. For example, `meta length > 1200` simulates a switch with a small MTU.
+    pub fn drop_incoming(&self, number: u8, condition: &str) {
         let device = nic(number);
-        self.nft(&format!(
-            "table netdev cut{number} {{ chain in {{ type filter hook ingress device \"{device}\" priority 0; {what} drop; }}\n}}\n"
+        self.load_nft_rules(&format!(
+            "table netdev cut{number} {{ chain in {{ type filter hook ingress device \"{device}\" priority 0; {condition} drop; }}\n}}\n"
         ));
     }
 
-    /// Ends `deafen` and `lose`.
-    pub fn undeafen(&self, number: u8) {
-        self.nft(&format!("delete table netdev cut{number}\n"));
+    /// Reverts `block_incoming` and `drop_incoming`.
+    pub fn unblock_incoming(&self, number: u8) {
+        self.load_nft_rules(&format!("delete table netdev cut{number}\n"));
     }
 
-    /// Pulls the plug of interface `number` (both sides notice), or puts it back.
+    /// Sets interface `number` up or down. Both ends detect the change.
     pub fn set_link(&self, number: u8, up: bool) {
         self.run([
             "ip",
@@ -209,17 +218,18 @@ impl Host {
         ]);
     }
 
-    fn nft(&self, rules: &str) {
+    fn load_nft_rules(&self, rules: &str) {
         let file = self.dir.join("rules.nft");
         fs::write(&file, rules).expect("write the rules");
         self.run([OsStr::new("nft"), OsStr::new("-f"), file.as_os_str()]);
     }
 
-    /// A file system of its own in a file, mounted in this host only; gives its mount point.
+    /// Creates a file system in an image file and mounts it in this host only. Returns the mount
+    /// point.
     pub fn small_disk(&self, name: &str, kind: &str, megabytes: u64) -> PathBuf {
         let image = self.dir.join(format!("{name}.img"));
         let file = fs::File::create(&image).expect("create the image");
-        file.set_len(megabytes << 20).expect("size the image");
+        file.set_len(megabytes << 20).expect("set the image size");
         let tool = format!("mkfs.{kind}");
         let quiet = if kind == "ext4" {
             ["-q", "-F"]
@@ -232,18 +242,18 @@ impl Host {
             OsStr::new(quiet[1]),
             image.as_os_str(),
         ]);
-        let at = self.dir.join(name);
-        fs::create_dir_all(&at).expect("create the mount point");
+        let mount_point = self.dir.join(name);
+        fs::create_dir_all(&mount_point).expect("create the mount point");
         self.run([
             OsStr::new("mount"),
             OsStr::new("-o"),
             OsStr::new("loop"),
             image.as_os_str(),
-            at.as_os_str(),
+            mount_point.as_os_str(),
         ]);
-        // The new file system is to be an empty directory.
-        let _ = fs::remove_dir(self.view(&at).join("lost+found"));
-        at
+        // The new file system must be empty.
+        let _ = fs::remove_dir(self.view(&mount_point).join("lost+found"));
+        mount_point
     }
 }
 
@@ -254,30 +264,30 @@ impl Drop for Host {
 }
 
 impl Link {
-    /// An address on the second host.
+    /// Returns a socket address on the second host.
     pub fn second_socket(&self, port: u16) -> SocketAddr {
         SocketAddr::new(IpAddr::V4(self.second.1), port)
     }
 
-    /// An address on the first host.
+    /// Returns a socket address on the first host.
     pub fn first_socket(&self, port: u16) -> SocketAddr {
         SocketAddr::new(IpAddr::V4(self.first.1), port)
     }
 }
 
-/// The one child of process `pid`, once it has one.
+/// Returns the only child of process `pid`, or `None` if it has none yet.
 pub fn only_child(pid: u32) -> Option<i32> {
     let path = format!("/proc/{pid}/task/{pid}/children");
     let text = fs::read_to_string(path).ok()?;
     text.split_whitespace().next()?.parse().ok()
 }
 
-/// Name of interface `number`.
+/// Returns the name of interface `number`.
 pub fn nic(number: u8) -> String {
     format!("eth{number}")
 }
 
-/// `PID-N` of a laboratory's id: host names end at 64 bytes.
-fn short(id: &str) -> String {
+/// Returns the `PID-N` prefix of a lab ID, because host names are limited to 64 bytes.
+fn short_id(id: &str) -> String {
     id.splitn(3, '-').take(2).collect::<Vec<_>>().join("-")
 }

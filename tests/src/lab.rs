@@ -1,4 +1,4 @@
-//! One scenario: its scratch directory, its deadline, its cleaning up.
+//! The environment of one scenario: its scratch directory, deadline and cleanup.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,50 +8,51 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-/// Everything on this machine that belongs to one scenario.
+/// The resources on this machine that belong to one scenario.
 #[derive(Debug)]
 pub struct Lab {
-    /// `PID-N-NAME`, unique on this machine.
+    /// An ID of the form `PID-N-NAME`, which is unique on this machine.
     pub id: String,
-    /// Scratch directory on a real disk.
+    /// The scratch directory, which is on a real disk.
     pub dir: PathBuf,
     inits: Mutex<Vec<i32>>,
 }
 
-/// How long a thread may take to end once its hosts are gone.
-const AFTERMATH: Duration = Duration::from_secs(10);
-/// What is printed of each log.
+/// The time allowed for a scenario's thread to exit after its hosts have been powered off.
+const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of bytes printed from the end of each log.
 const LOG_TAIL: usize = 9000;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Runs `body` as the scenario `name`; after `limit` its hosts lose power and the test fails.
+/// Runs `body` as the scenario `name`. After `limit`, its hosts are powered off and the test fails.
 pub fn scenario(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send + 'static) {
     testbed::require_root();
     // Build the binary first, so that compiling does not count towards the deadline.
     understudy();
     let lab = Lab::new(name);
-    let (done, ended) = channel();
-    let of_body = lab.clone();
+    let (done, results) = channel();
+    let thread_lab = lab.clone();
     let thread = std::thread::Builder::new()
         .name(name.to_owned())
         .spawn(move || {
-            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| body(&of_body)));
-            // The receiver is gone when the deadline has passed already.
+            let result =
+                std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| body(&thread_lab)));
+            // The receiver has been dropped if the deadline has already passed.
             let _ = done.send(result);
         })
         .expect("start the scenario's thread");
-    let result = match ended.recv_timeout(limit) {
+    let result = match results.recv_timeout(limit) {
         Ok(result) => result,
         Err(RecvTimeoutError::Timeout) => {
-            eprintln!("{name}: not done after {limit:?}; its hosts are powered off");
+            eprintln!("{name}: timed out after {limit:?}; powering off its hosts");
             lab.print_logs();
             lab.power_off();
-            let _ = ended.recv_timeout(AFTERMATH);
+            let _ = results.recv_timeout(THREAD_EXIT_TIMEOUT);
             lab.remove();
-            panic!("{name}: deadline of {limit:?} passed");
+            panic!("{name}: timed out after {limit:?}");
         }
-        Err(RecvTimeoutError::Disconnected) => panic!("{name}: the thread vanished"),
+        Err(RecvTimeoutError::Disconnected) => panic!("{name}: the thread exited without a result"),
     };
     thread.join().expect("the body's panic was caught above");
     if result.is_err() {
@@ -65,7 +66,7 @@ pub fn scenario(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send
 }
 
 impl Lab {
-    /// A fresh scratch directory.
+    /// Creates a lab with a new scratch directory.
     pub fn new(name: &str) -> Arc<Lab> {
         remove_leftovers();
         let id = format!(
@@ -73,7 +74,7 @@ impl Lab {
             std::process::id(),
             NEXT.fetch_add(1, Ordering::Relaxed)
         );
-        let dir = base().join(&id);
+        let dir = scratch_root().join(&id);
         fs::create_dir_all(&dir).unwrap_or_else(|e| panic!("create {}: {e}", dir.display()));
         Arc::new(Lab {
             id,
@@ -82,23 +83,23 @@ impl Lab {
         })
     }
 
-    /// Notes the first process of a host, so that the deadline can end it.
+    /// Registers the init process of a host, so that it can be killed at the deadline.
     pub(crate) fn register(&self, init: i32) {
         self.inits
             .lock()
-            .expect("no panic under this lock")
+            .expect("the lock is not poisoned")
             .push(init);
     }
 
-    /// Forgets a host that has ended.
-    pub(crate) fn forget(&self, init: i32) {
+    /// Unregisters a host that has been powered off.
+    pub(crate) fn unregister(&self, init: i32) {
         self.inits
             .lock()
-            .expect("no panic under this lock")
+            .expect("the lock is not poisoned")
             .retain(|&known| known != init);
     }
 
-    /// Empties the scratch directory, for scenarios that begin again with new hosts.
+    /// Empties the scratch directory, for scenarios that start over with new hosts.
     pub fn clear(&self) {
         let Ok(entries) = fs::read_dir(&self.dir) else {
             return;
@@ -109,20 +110,20 @@ impl Lab {
     }
 
     fn power_off(&self) {
-        let inits = std::mem::take(&mut *self.inits.lock().expect("no panic under this lock"));
+        let inits = std::mem::take(&mut *self.inits.lock().expect("the lock is not poisoned"));
         for init in inits {
             crate::hosts::kill(init, rustix::process::Signal::KILL);
         }
     }
 
-    /// The end of every log, on standard error.
+    /// Prints the end of every log to stderr.
     pub fn print_logs(&self) {
-        let below = fs::read_dir(&self.dir)
+        let run_dirs = fs::read_dir(&self.dir)
             .into_iter()
             .flatten()
             .flatten()
             .map(|entry| entry.path().join("run"));
-        for directory in std::iter::once(self.dir.clone()).chain(below) {
+        for directory in std::iter::once(self.dir.clone()).chain(run_dirs) {
             print_logs_in(&directory);
         }
     }
@@ -165,7 +166,7 @@ impl Drop for Lab {
 
 /// Returns the parent of the scratch directories, which must be on a disk. Other users cannot
 /// write to root's, so each has a separate one.
-fn base() -> PathBuf {
+fn scratch_root() -> PathBuf {
     if let Some(dir) = std::env::var_os("UNDERSTUDY_TEST_DIR") {
         return dir.into();
     }
@@ -175,12 +176,12 @@ fn base() -> PathBuf {
     }
 }
 
-/// Removes what test processes that no longer live have left. Their hosts ended with them: a
-/// host's first process ends when the pipe from its test process closes.
+/// Removes the directories of test processes that have exited. Their hosts are already gone,
+/// because a host's init process exits when the pipe from its test process closes.
 fn remove_leftovers() {
     static ONCE: OnceLock<()> = OnceLock::new();
     ONCE.get_or_init(|| {
-        let Ok(entries) = fs::read_dir(base()) else {
+        let Ok(entries) = fs::read_dir(scratch_root()) else {
             return;
         };
         for entry in entries.flatten() {
@@ -198,7 +199,7 @@ fn remove_leftovers() {
     });
 }
 
-/// `rm -rf`: unlike the standard library's it also removes paths longer than PATH_MAX.
+/// Runs `rm -rf`. Unlike the standard library, it can remove paths longer than `PATH_MAX`.
 pub fn remove_tree(path: &Path) {
     let status = Command::new("rm")
         .arg("-rf")
@@ -207,7 +208,7 @@ pub fn remove_tree(path: &Path) {
         .stderr(Stdio::null())
         .status();
     if !status.is_ok_and(|s| s.success()) {
-        // Inode flags set by a test may be in the way.
+        // Inode flags set by a test may prevent the removal.
         let _ = Command::new("chattr")
             .args(["-R", "-f", "-i", "-a"])
             .arg(path)
@@ -220,17 +221,18 @@ pub fn remove_tree(path: &Path) {
     }
 }
 
-/// The `understudy` binary: `UNDERSTUDY_BIN`, or the workspace's, built as this test was built.
+/// Returns the path of the `understudy` binary: `UNDERSTUDY_BIN`, or else the workspace's binary,
+/// built with the same profile as this test.
 pub fn understudy() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
         if let Some(path) = std::env::var_os("UNDERSTUDY_BIN") {
             return PathBuf::from(path);
         }
-        // `cargo test` builds a package's binaries for that package's own tests only.
+        // `cargo test` builds a package's binaries only for that package's own tests.
         let mut build = Command::new(env!("CARGO"));
-        // Tests of the command line are built with it; for the whole workspace, because a package alone would be built with other
-        // features, and all it needs once more.
+        // Building a command-line test also builds the binary. Select the whole workspace, because
+        // a single package would resolve different features and rebuild all dependencies.
         build.args([
             "test",
             "--quiet",
@@ -243,7 +245,7 @@ pub fn understudy() -> &'static Path {
         if !cfg!(debug_assertions) {
             build.arg("--release");
         }
-        let target = built_beside();
+        let target = profile_dir();
         build.arg("--target-dir").arg(
             target
                 .parent()
@@ -251,18 +253,19 @@ pub fn understudy() -> &'static Path {
         );
         assert!(
             build.status().expect("run cargo").success(),
-            "the understudy binary does not build"
+            "failed to build the understudy binary"
         );
         target.join("understudy")
     })
 }
 
-/// What acts inside hosts (`hand.rs`): `UNDERSTUDY_HAND`, or the program beside this one.
+/// Returns the path of the helper that runs inside hosts (`hand.rs`): `UNDERSTUDY_HAND`, or else
+/// the one in the build directory.
 pub fn hand() -> PathBuf {
-    std::env::var_os("UNDERSTUDY_HAND").map_or_else(|| built_beside().join("hand"), PathBuf::from)
+    std::env::var_os("UNDERSTUDY_HAND").map_or_else(|| profile_dir().join("hand"), PathBuf::from)
 }
 
-/// A tool that `tests/setup` built.
+/// Returns the path of a tool that `tests/setup` has built.
 pub fn tool(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target/tools/bin")
@@ -271,13 +274,13 @@ pub fn tool(name: &str) -> PathBuf {
     path
 }
 
-/// `target/PROFILE`, where this test's executable (or its `deps` directory) lies.
-fn built_beside() -> PathBuf {
-    let exe = std::env::current_exe().expect("know this executable");
-    let dir = exe.parent().expect("an executable lies in a directory");
+/// Returns `target/PROFILE`, which contains this test's executable or its `deps` directory.
+fn profile_dir() -> PathBuf {
+    let exe = std::env::current_exe().expect("find the current executable");
+    let dir = exe.parent().expect("the executable has a parent directory");
     if dir.ends_with("deps") {
         dir.parent()
-            .expect("deps lies in the profile's directory")
+            .expect("deps has a parent directory")
             .to_owned()
     } else {
         dir.to_owned()

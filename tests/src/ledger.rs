@@ -1,11 +1,10 @@
-//! An application that knows what it was told: every operation is noted outside of the tree with
-//! the moment it was issued and the moment it was acknowledged, and a checker then judges any
-//! later state of a tree against these notes.
+//! A workload that records every operation outside the tree, with the times at which it was issued
+//! and acknowledged. Checkers then compare any later state of the tree with these records.
 //!
-//! The tree is a set of *registers*, each changed by one thread in one order: slots written in
-//! place, logs appended to, names published by create + rename and unlinked again. What a
-//! register shows tells which of its operations are visible. Moments come from one counter, so
-//! "acknowledged before it was issued" is a comparison of numbers.
+//! The tree is a set of *registers*, each changed sequentially by one thread. A register is a slot
+//! that is overwritten in place, a log that is appended to, or a name that is published by create
+//! and rename and later unlinked. Its content shows which of its operations are visible. All times
+//! come from one counter, so "A was acknowledged before B was issued" is a comparison of integers.
 
 mod check;
 pub(crate) mod state;
@@ -14,37 +13,37 @@ mod work;
 #[cfg(test)]
 mod controls;
 
-pub use check::{Flushed, Verdict, check_ahead, check_final, check_flushed, check_live};
-pub use state::{Seen, read_all, read_one};
-pub use work::{Notes, Run, Witness};
+pub use check::{CheckResult, Flushed, check_final, check_flushed, check_live, check_write_behind};
+pub use state::{Observed, read_all, read_register};
+pub use work::{OpHistory, OpObserver, Workload};
 
-/// Slots per slot file.
+/// The number of slots in each slot file.
 pub const SLOTS: usize = 16;
-/// Bytes of one slot.
+/// The size of a slot in bytes.
 pub const SLOT: usize = 512;
-/// Published names per thread.
+/// The number of published names per thread.
 pub const NAMES: usize = 4;
 
-/// One thing that shows a version number.
+/// A location in the tree whose content encodes a version number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Register {
-    /// Slot `.1` of thread `.0`'s file: written in place.
+    /// Slot `.1` in the file of thread `.0`, which is overwritten in place.
     Slot(usize, usize),
-    /// Thread `.0`'s log: appended to.
+    /// The log of thread `.0`, which is appended to.
     Log(usize),
-    /// Name `.1` of thread `.0`: published by rename, removed by unlink.
+    /// Name `.1` of thread `.0`, which is published by rename and removed by unlink.
     Name(usize, usize),
 }
 
-/// One operation of a register; its version is its place in the register's list, from 1.
+/// One operation on a register. Its version is its position in the register's list, starting at 1.
 #[derive(Clone, Copy, Debug)]
 pub struct Op {
-    /// The counter when it was issued.
+    /// The counter value when the operation was issued.
     pub issued: u64,
-    /// The counter after it was acknowledged; `u64::MAX` while it is not.
+    /// The counter value after it was acknowledged, or `u64::MAX` until then.
     pub acknowledged: u64,
-    /// True if it leaves nothing to see (unlink).
+    /// True if the operation is an unlink, which leaves nothing to observe.
     pub removes: bool,
-    /// It was acknowledged by fsync.
+    /// True if the operation was acknowledged by fsync.
     pub flushed: bool,
 }

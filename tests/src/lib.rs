@@ -1,11 +1,18 @@
-//! What the tests stand on: hosts made of namespaces, engines run on them, and checkers that
-//! share no code with the product they judge.
+//! Test infrastructure: hosts built from namespaces, engines that run on them, and checkers that
+//! share no code with the product.
 //!
-//! A scenario reads top to bottom as a story: `lab` bounds it in time and cleans up, `hosts`
-//! makes machines and cuts their links, `engine` runs the binary and listens to what it says,
-//! `pair` is the usual set-up of one primary and one secondary, `cluster` that of two nodes with their daemons. The judges are `tree` (are two
-//! directories equal?), `ledger` (is everything acknowledged there, in order?) and `model`
-//! (does the mount behave as a plain directory?).
+//! A scenario is built from these modules:
+//!
+//! - `lab` enforces a time limit and cleans up.
+//! - `hosts` creates machines and cuts their links.
+//! - `engine` runs the binary and collects its output.
+//! - `pair` sets up one primary and one secondary; `cluster` sets up two nodes with daemons.
+//!
+//! The checkers are:
+//!
+//! - `tree`: two directories are equal.
+//! - `ledger`: every acknowledged write is present, in order.
+//! - `model`: the mount behaves like a plain directory.
 
 pub mod cluster;
 pub mod disk;

@@ -3,7 +3,7 @@
 //! Closing any descriptor of a FUSE file writes its dirty pages back. A test must therefore not open
 //! the files on the mount while it relies on their pages being dirty.
 
-use crate::engine::{PATIENCE, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT, wait_for};
 use crate::hosts::Host;
 use std::fs::{self, File};
 use std::io::Write;
@@ -77,7 +77,7 @@ impl MappedWriter {
     fn execute(&mut self, script: &str) {
         let stdin = self.child.stdin.as_mut().expect("the input is a pipe");
         writeln!(stdin, "{script}open -f {}\nclose", self.marker.display()).expect("send commands");
-        wait_for(3 * PATIENCE, || fs::remove_file(&self.marker).ok())
+        wait_for(3 * DEFAULT_TIMEOUT, || fs::remove_file(&self.marker).ok())
             .expect("xfs_io executes its commands");
     }
 }
@@ -105,5 +105,6 @@ pub fn wait_for_helpers(host: &Host, count: usize) -> Vec<i32> {
         processes.retain(|(_, line)| line.contains(" writeback periodic"));
         (processes.len() == count).then(|| processes.iter().map(|(pid, _)| *pid).collect())
     };
-    wait_for(PATIENCE, helpers).unwrap_or_else(|| panic!("expected {count} writeback helpers"))
+    wait_for(DEFAULT_TIMEOUT, helpers)
+        .unwrap_or_else(|| panic!("expected {count} writeback helpers"))
 }

@@ -1,10 +1,11 @@
-//! Does the mount behave as a plain directory? The same random operations run on both, by several
-//! users' processes, and every result and errno must be the same.
+//! Checks that the mount behaves like a plain directory. The same random operations run on both, in
+//! processes of several users, and every result and errno must match.
 //!
-//! `op` is the vocabulary, `act` does an operation in a process of some user, `generate` invents
-//! operations, `side` keeps the processes of one directory, `shrink` makes a failure short.
+//! `op` defines the operations, `act` executes one in a user's process, `generate` creates random
+//! sequences, `side` manages the processes of one directory, and `shrink` minimises a failing
+//! sequence.
 
-pub mod act;
+pub mod actor;
 mod generate;
 mod op;
 mod shrink;
@@ -20,39 +21,41 @@ pub use side::{Launch, Side, USERS, User};
 /// The first operation whose results differ.
 #[derive(Debug)]
 pub struct Divergence {
-    /// Its place in the sequence.
-    pub at: usize,
-    /// What each directory answered.
+    /// The index of the operation in the sequence.
+    pub index: usize,
+    /// The result from each directory.
     pub replies: [Reply; 2],
 }
 
 /// Runs `ops` on two fresh directories side by side.
 pub fn compare(ops: &[(usize, Op)], mut sides: [Side; 2]) -> Option<Divergence> {
-    for (at, (user, op)) in ops.iter().enumerate() {
-        let [one, two] = &mut sides;
-        let replies = [one.run(*user, op), two.run(*user, op)];
+    for (index, (user, op)) in ops.iter().enumerate() {
+        let [first, second] = &mut sides;
+        let replies = [first.run(*user, op), second.run(*user, op)];
         if replies[0] != replies[1] {
-            return Some(Divergence { at, replies });
+            return Some(Divergence { index, replies });
         }
     }
     None
 }
 
-/// Runs `ops` on fresh directories from `fresh`; panics with a short sequence if they differ.
-pub fn must_agree(ops: &[(usize, Op)], fresh: impl FnMut() -> [Side; 2]) {
-    if let Some(text) = first_disagreement(ops, fresh) {
+/// Runs `ops` on new directories created by `fresh`, and panics with a minimised sequence if the
+/// results differ.
+pub fn assert_equivalent(ops: &[(usize, Op)], fresh: impl FnMut() -> [Side; 2]) {
+    if let Some(text) = describe_divergence(ops, fresh) {
         panic!("{text}");
     }
 }
 
-/// The same, giving the short sequence as text.
-pub fn first_disagreement(
+/// Like [`assert_equivalent`], but returns the minimised sequence as text, or `None` if the results
+/// match.
+pub fn describe_divergence(
     ops: &[(usize, Op)],
     mut fresh: impl FnMut() -> [Side; 2],
 ) -> Option<String> {
     let divergence = compare(ops, fresh())?;
-    let ops = shrink::shrink(&ops[..=divergence.at], |ops| {
-        compare(ops, fresh()).is_some_and(|d| d.at + 1 == ops.len())
+    let ops = shrink::shrink(&ops[..=divergence.index], |ops| {
+        compare(ops, fresh()).is_some_and(|d| d.index + 1 == ops.len())
     });
     let replies = compare(&ops, fresh()).map_or(divergence.replies, |d| d.replies);
     let lines: Vec<_> = ops
@@ -60,7 +63,7 @@ pub fn first_disagreement(
         .map(|(user, op)| format!("  as {}: {op:?}", USERS[*user].uid))
         .collect();
     Some(format!(
-        "the last of\n{}\ngave\n  {:?}\n  {:?}",
+        "the last operation of\n{}\nreturned\n  {:?}\n  {:?}",
         lines.join("\n"),
         replies[0],
         replies[1]

@@ -40,7 +40,7 @@ pub struct Installation {
 }
 
 impl Installation {
-    /// Returns the installation made by `tests/setup`, or else one of the system.
+    /// Returns the installation created by `tests/setup`, or else a system-wide one.
     pub fn find() -> Option<&'static Installation> {
         static FOUND: OnceLock<Option<Installation>> = OnceLock::new();
         let search = || {
@@ -59,7 +59,7 @@ impl Installation {
         FOUND.get_or_init(search).as_ref()
     }
 
-    /// Returns the path of `mysqld`. Other users than root may be unable to reach it.
+    /// Returns the path of `mysqld`. Users other than root may be unable to reach it.
     pub fn server(&self) -> PathBuf {
         self.prefix.join(self.server_dir).join("mysqld")
     }
@@ -246,8 +246,8 @@ impl Flavor {
     pub fn copy_initialised(self, host: &Host, data: &Path) {
         static CREATING: Mutex<()> = Mutex::new(());
         let copy = |from: &Path, to: &Path| {
-            let words = ["cp", "--archive", "--sparse=always", "-T"].map(Path::new);
-            host.run(words.into_iter().chain([from, to]));
+            let argv = ["cp", "--archive", "--sparse=always", "-T"].map(Path::new);
+            host.run(argv.into_iter().chain([from, to]));
         };
         let mut key = DefaultHasher::new();
         let version = host.run([&self.server(), "--version"]);

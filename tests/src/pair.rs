@@ -1,6 +1,7 @@
-//! The usual set-up: a primary on host `a`, a secondary on host `b`, one cable.
+//! The standard test setup: a primary on host `a` and a secondary on host `b`, connected by one
+//! link.
 
-use crate::engine::{Engine, PATIENCE, Start, command};
+use crate::engine::{DEFAULT_TIMEOUT, Engine, EngineBuilder, command};
 use crate::hosts::{Host, Link};
 use crate::lab::Lab;
 use crate::tree::{Ignore, differences};
@@ -9,41 +10,41 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The port receivers listen on.
+/// The port on which secondaries listen.
 pub const PORT: u16 = 7400;
 
-/// Two hosts and what runs on them.
+/// Two hosts and their engines.
 pub struct Pair {
     pub a: Host,
     pub b: Host,
     pub link: Link,
-    /// The replicated directory on `a`: a mount while the primary runs.
+    /// The replicated directory on `a`, which is a mount while the primary runs.
     pub dir_a: PathBuf,
     /// The replicated directory on `b`.
     pub dir_b: PathBuf,
     pub key: PathBuf,
     pub primary: Option<Engine>,
     pub secondary: Option<Engine>,
-    /// What engines are started under (limits); empty as usual.
+    /// A command prefix for starting the engines, for example to set limits. Usually empty.
     pub wrapper: Vec<String>,
 }
 
 impl Pair {
-    /// Hosts, cable, key and empty directories; no engine yet.
+    /// Creates the hosts, link, key and empty directories, without starting an engine.
     pub fn prepare(lab: &Arc<Lab>) -> Pair {
         let a = lab.host("a");
         let b = lab.host("b");
         let (dir_a, dir_b) = (a.dir.join("data"), b.dir.join("data"));
-        Pair::on(lab, a, b, dir_a, dir_b)
+        Pair::on_hosts(lab, a, b, dir_a, dir_b)
     }
 
-    /// The same on hosts and directories that are there already.
-    pub fn on(lab: &Arc<Lab>, a: Host, b: Host, dir_a: PathBuf, dir_b: PathBuf) -> Pair {
+    /// Like [`Pair::prepare`], for existing hosts and given directories.
+    pub fn on_hosts(lab: &Arc<Lab>, a: Host, b: Host, dir_a: PathBuf, dir_b: PathBuf) -> Pair {
         let link = lab.link(&a, &b);
         for (host, dir) in [(&a, &dir_a), (&b, &dir_b)] {
             host.run([Path::new("mkdir"), Path::new("-p"), dir]);
         }
-        let key = make_key(&lab.dir.join("pair.key"), 1);
+        let key = create_key(&lab.dir.join("pair.key"), 1);
         Pair {
             a,
             b,
@@ -57,7 +58,7 @@ impl Pair {
         }
     }
 
-    /// Both engines with default options, in sync.
+    /// Returns an in-sync pair with default options.
     pub fn in_sync(lab: &Arc<Lab>) -> Pair {
         let mut pair = Pair::prepare(lab);
         pair.start();
@@ -69,7 +70,7 @@ impl Pair {
         self.start_with(&[]);
     }
 
-    /// The same with further options of `mount`.
+    /// Like [`Pair::start`], with additional options for `mount`.
     pub fn start_with(&mut self, options: &[&str]) {
         self.secondary = Some(self.receive().spawn());
         self.secondary().wait_ready();
@@ -78,51 +79,54 @@ impl Pair {
         self.wait_in_sync();
     }
 
-    /// `understudy mount` as usual; add options before `spawn`.
-    pub fn mount(&self) -> Start {
+    /// Returns the standard `understudy mount` command. Add options before calling `spawn`.
+    pub fn mount(&self) -> EngineBuilder {
         let to = self.link.second_socket(PORT).to_string();
-        let start = Start::under(&self.a, &self.wrapper, "mount", &self.dir_a)
+        let start = EngineBuilder::with_wrapper(&self.a, &self.wrapper, "mount", &self.dir_a)
             .args(["--to", &to, "--name", "pair"]);
         start.args([Path::new("--key"), &self.key])
     }
 
-    /// `understudy receive` as usual.
-    pub fn receive(&self) -> Start {
+    /// Returns the standard `understudy receive` command.
+    pub fn receive(&self) -> EngineBuilder {
         let listen = self.link.second_socket(PORT).to_string();
-        let start = Start::under(&self.b, &self.wrapper, "receive", &self.dir_b)
+        let start = EngineBuilder::with_wrapper(&self.b, &self.wrapper, "receive", &self.dir_b)
             .args(["--listen", &listen, "--name", "pair"]);
         start.args([Path::new("--key"), &self.key])
     }
 
-    /// The primary's engine.
+    /// Returns the primary's engine.
     pub fn primary(&self) -> &Engine {
         self.primary.as_ref().expect("the primary was started")
     }
 
-    /// The secondary's engine.
+    /// Returns the secondary's engine.
     pub fn secondary(&self) -> &Engine {
         self.secondary.as_ref().expect("the secondary was started")
     }
 
-    /// Waits until the primary says PRIM and the secondary SECOND, both up to date.
+    /// Waits until the primary reports PRIM and the secondary SECOND, both up to date.
     pub fn wait_in_sync(&self) {
         self.primary().wait_state("PRIM", "uptodate");
         self.secondary().wait_state("SECOND", "uptodate");
-        // A primary that had not noticed a loss yet spoke of the session before.
+        // Check again, because a primary that had not yet noticed a loss was reporting the previous
+        // session.
         self.primary().wait_state("PRIM", "uptodate");
     }
 
-    /// The mount, for the test process.
+    /// Returns the path of the mount as seen by the test process.
     pub fn mounted(&self) -> PathBuf {
         self.a.view(&self.dir_a)
     }
 
-    /// The secondary's tree, for the test process; seen through the cover while it runs.
+    /// Returns the path of the secondary's tree as seen by the test process. It is read-only while
+    /// the secondary runs.
     pub fn replica(&self) -> PathBuf {
         self.b.view(&self.dir_b)
     }
 
-    /// `understudy sync`: lazily written times and everything else are on both disks afterwards.
+    /// Runs `understudy sync`, which flushes everything to both disks, including lazily written
+    /// times.
     pub fn sync(&self) {
         let mut sync = command(&self.a);
         let output = sync
@@ -136,13 +140,13 @@ impl Pair {
         );
     }
 
-    /// The replica equals the mount, now.
-    pub fn must_be_equal(&self) {
-        self.must_be_equal_but(&Ignore::default());
+    /// Asserts that the replica currently equals the mount.
+    pub fn assert_equal(&self) {
+        self.assert_equal_ignoring(&Ignore::default());
     }
 
-    /// The same, leaving something out of the comparison.
-    pub fn must_be_equal_but(&self, ignore: &Ignore) {
+    /// Like [`Pair::assert_equal`], but omits `ignore` from the comparison.
+    pub fn assert_equal_ignoring(&self, ignore: &Ignore) {
         self.sync();
         let found = differences(&self.mounted(), &self.replica(), ignore);
         assert!(
@@ -152,47 +156,56 @@ impl Pair {
         );
     }
 
-    /// Compares, stops both engines cleanly, and compares the bare directories.
+    /// Compares the trees, stops both engines cleanly, and compares the backing directories.
     pub fn finish(self) {
-        self.finish_but(&Ignore::default());
+        self.finish_ignoring(&Ignore::default());
     }
 
-    /// The same, leaving something out of the comparison.
-    pub fn finish_but(mut self, ignore: &Ignore) {
-        self.must_be_equal_but(ignore);
-        self.primary.take().expect("the primary runs").stop();
-        self.secondary.take().expect("the secondary runs").stop();
+    /// Like [`Pair::finish`], but omits `ignore` from the comparison.
+    pub fn finish_ignoring(mut self, ignore: &Ignore) {
+        self.assert_equal_ignoring(ignore);
+        self.primary.take().expect("the primary is running").stop();
+        self.secondary
+            .take()
+            .expect("the secondary is running")
+            .stop();
         let found = differences(&self.a.view(&self.dir_a), &self.b.view(&self.dir_b), ignore);
         assert!(
             found.is_empty(),
-            "the bare directories differ:\n{}",
+            "the backing directories differ:\n{}",
             found.join("\n")
         );
     }
 
-    /// Stops the secondary and waits until the primary goes on alone.
+    /// Kills the secondary and waits until the primary is degraded.
     pub fn lose_secondary(&mut self) {
         let mark = self.primary().mark();
-        self.secondary.take().expect("the secondary runs").kill();
+        self.secondary
+            .take()
+            .expect("the secondary is running")
+            .kill();
         self.wait_alone_since(mark);
     }
 
-    /// Waits for ALONE, said after `mark`.
+    /// Waits until the primary reports ALONE after `mark`.
     pub fn wait_alone_since(&self, mark: usize) {
         self.primary()
-            .wait_since(mark, "ALONE", PATIENCE, |said| said.is_state("ALONE"));
+            .wait_since(mark, "ALONE", DEFAULT_TIMEOUT, |line| {
+                line.is_state("ALONE")
+            });
     }
 
-    /// Starts the secondary (again) and waits until both are in sync.
-    pub fn secondary_returns(&mut self) {
+    /// Starts or restarts the secondary and waits until both are in sync.
+    pub fn restart_secondary(&mut self) {
         self.secondary = Some(self.receive().spawn());
         self.secondary().wait_ready();
         self.wait_in_sync();
     }
 }
 
-/// A key file by `understudy keygen`, readable by root only. `n` only makes its name unique.
-pub fn make_key(path: &Path, n: u32) -> PathBuf {
+/// Creates a key file with `understudy keygen` and checks that only root can read it. `n` only
+/// makes the name unique.
+pub fn create_key(path: &Path, n: u32) -> PathBuf {
     let path = path.with_extension(format!("{n}.key"));
     let output = std::process::Command::new(crate::lab::understudy())
         .arg("keygen")
@@ -204,12 +217,12 @@ pub fn make_key(path: &Path, n: u32) -> PathBuf {
         "keygen: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let mode = fs::metadata(&path)
-        .unwrap_or_else(|_| panic!("the binary lacks keygen: no {}", path.display()));
+    let mode =
+        fs::metadata(&path).unwrap_or_else(|_| panic!("keygen did not create {}", path.display()));
     assert_eq!(
         mode.permissions().mode() & 0o7777,
         0o600,
-        "a key file is private"
+        "a key file must have mode 0600"
     );
     path
 }

@@ -1,19 +1,19 @@
-//! Random choices that can be replayed: every run prints its seed, `UNDERSTUDY_SEED` repeats it.
+//! Reproducible random choices. Every run prints its seed, and `UNDERSTUDY_SEED` repeats it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A small generator (splitmix64). Not for secrets.
+/// A small generator (splitmix64). It is not cryptographically secure.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The same seed gives the same choices.
+    /// Creates a generator. The same seed produces the same sequence.
     pub fn new(seed: u64) -> Rng {
         Rng(seed)
     }
 
-    /// Any number.
-    pub fn number(&mut self) -> u64 {
+    /// Returns the next 64 random bits.
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -21,33 +21,33 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `end`, which is not 0.
+    /// Returns a number below `end`, which must not be 0.
     pub fn below(&mut self, end: u64) -> u64 {
-        self.number() % end
+        self.next_u64() % end
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability 1/`n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// One of `choices`, which are not empty.
+    /// Returns one of `choices`, which must not be empty.
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len() as u64) as usize]
     }
 }
 
-/// Where nothing is said: a run that fails must fail again.
-const USUAL: u64 = 20_261_123;
+/// The default seed. It is fixed, so that a failing run fails again.
+const DEFAULT_SEED: u64 = 20_261_123;
 
-/// The seed of this run: `UNDERSTUDY_SEED=N`, or `UNDERSTUDY_SEED=random` for one from the clock (soak runs);
-/// else always the same. Printed either way.
-pub fn seed(what: &str) -> u64 {
+/// Returns and prints the seed of this run. `UNDERSTUDY_SEED=N` selects a seed, and
+/// `UNDERSTUDY_SEED=random` derives one from the clock for soak runs.
+pub fn seed(label: &str) -> u64 {
     let seed = match std::env::var("UNDERSTUDY_SEED") {
-        Err(_) => USUAL,
+        Err(_) => DEFAULT_SEED,
         Ok(text) if text != "random" => text
             .parse()
-            .expect("UNDERSTUDY_SEED is a number, or `random`"),
+            .expect("UNDERSTUDY_SEED must be a number or `random`"),
         Ok(_) => {
             let now = SystemTime::now()
                 .duration_since(UNIX_EPOCH)
@@ -55,6 +55,6 @@ pub fn seed(what: &str) -> u64 {
             now.as_nanos() as u64 ^ u64::from(std::process::id())
         }
     };
-    eprintln!("{what}: repeat with UNDERSTUDY_SEED={seed}");
+    eprintln!("{label}: repeat with UNDERSTUDY_SEED={seed}");
     seed
 }

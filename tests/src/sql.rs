@@ -1,4 +1,4 @@
-//! Clients of a database that note which of their transactions were acknowledged.
+//! Database clients that record which of their transactions were acknowledged.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,55 +7,55 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use testbed::sql::Shell;
 
-/// The table the clients fill.
-pub const TABLE: &str = "CREATE TABLE ledger (client INT NOT NULL, n INT NOT NULL, filler VARCHAR(200), PRIMARY KEY (client, n));";
-/// Prints, for every client, how many rows it has and the highest number.
-pub const COUNT: &str =
+/// The statement that creates the table which the clients fill.
+pub const CREATE_TABLE: &str = "CREATE TABLE ledger (client INT NOT NULL, n INT NOT NULL, filler VARCHAR(200), PRIMARY KEY (client, n));";
+/// A query that returns the row count and the highest row number of each client.
+pub const COUNT_ROWS: &str =
     "SELECT client, COUNT(*), MAX(n) FROM ledger GROUP BY client ORDER BY client;";
 
-/// Clients at work.
+/// A group of running clients.
 pub struct Clients {
     threads: Vec<JoinHandle<u32>>,
     progress: Arc<(Mutex<Progress>, Condvar)>,
     stop: Arc<AtomicBool>,
 }
 
-/// What was acknowledged so far.
+/// The clients' progress.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
-    /// By client.
-    pub each: Vec<u32>,
-    /// The longest time in which nobody was told anything, since the last [`Clients::mark`].
-    pub gap: Duration,
-    /// The longest that one client waited for one transaction, since then.
-    pub wait: Duration,
+    /// The number of acknowledged transactions of each client.
+    pub per_client: Vec<u32>,
+    /// The longest interval without any acknowledgement since the last [`Clients::reset_latency`].
+    pub longest_gap: Duration,
+    /// The longest latency of a single transaction since the last [`Clients::reset_latency`].
+    pub longest_latency: Duration,
     latest: Option<Instant>,
 }
 
 impl Progress {
-    /// Of all clients.
-    pub fn all(&self) -> u32 {
-        self.each.iter().sum()
+    /// Returns the number of acknowledged transactions of all clients.
+    pub fn total(&self) -> u32 {
+        self.per_client.iter().sum()
     }
 
-    fn note(&mut self, client: u32, asked: Instant) {
+    fn record_ack(&mut self, client: u32, sent_at: Instant) {
         let now = Instant::now();
-        self.each[client as usize] += 1;
-        self.gap = self
-            .gap
+        self.per_client[client as usize] += 1;
+        self.longest_gap = self
+            .longest_gap
             .max(self.latest.map_or(Duration::ZERO, |latest| now - latest));
-        self.wait = self.wait.max(now - asked);
+        self.longest_latency = self.longest_latency.max(now - sent_at);
         self.latest = Some(now);
     }
 }
 
 impl Clients {
-    /// Starts `count` clients; `shell` makes an SQL shell that reads statements from standard
-    /// input and ends at the first error, and `echo` the statement that prints its argument.
+    /// Starts `count` clients. `shell` returns an SQL shell that reads statements from stdin and
+    /// exits on the first error. `echo` returns a statement that prints its argument.
     pub fn start(count: u32, shell: impl Fn() -> Command, echo: fn(u32) -> String) -> Clients {
         let progress = Arc::new((
             Mutex::new(Progress {
-                each: vec![0; count as usize],
+                per_client: vec![0; count as usize],
                 ..Progress::default()
             }),
             Condvar::new(),
@@ -63,7 +63,7 @@ impl Clients {
         let stop = Arc::new(AtomicBool::new(false));
         let start = |client| {
             let (command, progress, stop) = (shell(), progress.clone(), stop.clone());
-            std::thread::spawn(move || work(client, command, echo, &progress, &stop))
+            std::thread::spawn(move || run_client(client, command, echo, &progress, &stop))
         };
         Clients {
             threads: (0..count).map(start).collect(),
@@ -73,36 +73,41 @@ impl Clients {
     }
 
     fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.0.lock().expect("no panic under this lock")
+        self.progress.0.lock().expect("the lock is not poisoned")
     }
 
-    /// What was acknowledged so far.
+    /// Returns a copy of the current progress.
     pub fn progress(&self) -> Progress {
         self.lock().clone()
     }
 
-    /// Begins to measure the longest waits anew.
-    pub fn mark(&self) {
+    /// Resets the longest gap and latency.
+    pub fn reset_latency(&self) {
         let mut progress = self.lock();
-        (progress.gap, progress.wait, progress.latest) = (Duration::ZERO, Duration::ZERO, None);
+        (
+            progress.longest_gap,
+            progress.longest_latency,
+            progress.latest,
+        ) = (Duration::ZERO, Duration::ZERO, None);
     }
 
-    /// Waits until `n` transactions are acknowledged in all.
+    /// Waits until a total of `n` transactions have been acknowledged.
     pub fn wait_acknowledged(&self, n: u32, limit: Duration) {
-        self.wait(&format!("{n} transactions"), limit, |progress| {
-            progress.all() >= n
+        self.wait_until(&format!("{n} transactions"), limit, |progress| {
+            progress.total() >= n
         });
     }
 
-    /// Waits until each client has `n` more acknowledged: none has lost its connection.
+    /// Waits until each client has `n` more acknowledged transactions, which shows that none has
+    /// lost its connection.
     pub fn wait_each(&self, n: u32, limit: Duration) {
-        let before = self.progress().each;
-        self.wait(
+        let before = self.progress().per_client;
+        self.wait_until(
             &format!("{n} more transactions of each client"),
             limit,
             |progress| {
                 progress
-                    .each
+                    .per_client
                     .iter()
                     .zip(&before)
                     .all(|(now, before)| *now >= before + n)
@@ -110,32 +115,38 @@ impl Clients {
         );
     }
 
-    fn wait(&self, what: &str, limit: Duration, enough: impl Fn(&Progress) -> bool) {
-        let end = Instant::now() + limit;
+    fn wait_until(
+        &self,
+        description: &str,
+        limit: Duration,
+        condition: impl Fn(&Progress) -> bool,
+    ) {
+        let deadline = Instant::now() + limit;
         let mut progress = self.lock();
-        while !enough(&progress) {
-            let left = end.saturating_duration_since(Instant::now());
+        while !condition(&progress) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
             assert!(
-                !left.is_zero(),
-                "not {what} acknowledged within {limit:?}: {progress:?}"
+                !remaining.is_zero(),
+                "{description} were not acknowledged within {limit:?}: {progress:?}"
             );
             progress = self
                 .progress
                 .1
-                .wait_timeout(progress, left)
-                .expect("no panic under this lock")
+                .wait_timeout(progress, remaining)
+                .expect("the lock is not poisoned")
                 .0;
         }
     }
 
-    /// The acknowledged transactions of each client, once the database is gone.
-    pub fn after_crash(self) -> Vec<u32> {
+    /// Stops the clients and returns the number of acknowledged transactions of each.
+    pub fn stop_and_join(self) -> Vec<u32> {
         self.stop.store(true, Ordering::Relaxed);
-        self.after_loss()
+        self.join()
     }
 
-    /// The same; they work on until the database has gone.
-    pub fn after_loss(self) -> Vec<u32> {
+    /// Waits until every client has lost its connection, and returns the number of acknowledged
+    /// transactions of each.
+    pub fn join(self) -> Vec<u32> {
         self.threads
             .into_iter()
             .map(|thread| thread.join().expect("a client does not panic"))
@@ -143,8 +154,8 @@ impl Clients {
     }
 }
 
-/// Inserts rows 1, 2, 3 ... and gives the last that was acknowledged.
-fn work(
+/// Inserts rows 1, 2, 3 and so on. Returns the number of the last acknowledged row.
+fn run_client(
     client: u32,
     mut shell: Command,
     echo: fn(u32) -> String,
@@ -161,33 +172,34 @@ fn work(
             "INSERT INTO ledger VALUES ({client}, {n}, '{filler}');\n{}\n",
             echo(n)
         );
-        // The scenario's deadline is the bound.
-        if shell.ask(&statements, Duration::MAX) != Some(n.to_string()) {
+        // The scenario's deadline limits the wait.
+        if shell.query(&statements, Duration::MAX) != Some(n.to_string()) {
             break;
         }
         last = n;
         progress
             .0
             .lock()
-            .expect("no panic under this lock")
-            .note(client, begin);
+            .expect("the lock is not poisoned")
+            .record_ack(client, begin);
         progress.1.notify_all();
     }
     shell.close();
     last
 }
 
-/// The path of a program of PostgreSQL.
+/// Returns the path of a PostgreSQL program.
 pub fn postgresql_program(name: &str) -> String {
-    testbed::sql::postgresql(name).expect("run tests/setup")
+    testbed::sql::postgresql_program(name).expect("run tests/setup")
 }
 
-/// Every acknowledged row is there, and none is missing before the last one.
-pub fn must_hold(table: &str, acknowledged: &[u32]) {
+/// Asserts that every acknowledged row is present and that there are no gaps. `table` is the output
+/// of [`COUNT_ROWS`].
+pub fn assert_no_rows_lost(table: &str, acknowledged: &[u32]) {
     let numbers = |line: &str| {
         line.split(['|', '\t', ' '])
             .filter(|word| !word.is_empty())
-            .map(number)
+            .map(parse_number)
             .collect()
     };
     let rows: Vec<Vec<u32>> = table
@@ -195,23 +207,23 @@ pub fn must_hold(table: &str, acknowledged: &[u32]) {
         .filter(|line| !line.trim().is_empty())
         .map(numbers)
         .collect();
-    for (client, &wanted) in acknowledged.iter().enumerate() {
+    for (client, &expected) in acknowledged.iter().enumerate() {
         let row = rows.iter().find(|row| row[0] as usize == client);
         let (count, highest) = row.map_or((0, 0), |row| (row[1], row[2]));
         assert_eq!(
             count, highest,
-            "client {client}: rows are missing in between"
+            "client {client}: there are gaps in the row numbers"
         );
         assert!(
-            highest >= wanted,
-            "client {client}: {wanted} acknowledged, {highest} found"
+            highest >= expected,
+            "client {client}: {expected} acknowledged, {highest} found"
         );
     }
     eprintln!("acknowledged {acknowledged:?}, lost 0");
 }
 
-fn number(word: &str) -> u32 {
+fn parse_number(word: &str) -> u32 {
     word.trim()
         .parse()
-        .unwrap_or_else(|_| panic!("no number: {word}"))
+        .unwrap_or_else(|_| panic!("not a number: {word}"))
 }

@@ -1,11 +1,14 @@
-//! Many threads that change one tree in every way at once, with names from a small set so that they meet; and
-//! trees of the same names to begin with. What each change comes to is left to chance: the judge is `tree`.
+//! A stress workload in which many threads apply every kind of change to one tree concurrently, and
+//! generators for its initial trees.
+//!
+//! Names come from a small set, so that operations collide. The outcome of each change is not
+//! checked. Instead, `tree` compares the replicas afterwards.
 
 mod act;
-mod grow;
+mod generate;
 
-pub use act::{Actor, is_never};
-pub use grow::{grow, grow_other};
+pub use act::{Actor, is_mount_error};
+pub use generate::{generate_divergent_tree, generate_tree};
 
 use crate::rng::Rng;
 use std::path::{Path, PathBuf};
@@ -14,19 +17,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How large the trees are.
+/// The dimensions of a generated tree.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Directories in the root.
+    /// The number of directories in the root.
     pub outer: u64,
-    /// Directories in each of them.
+    /// The number of subdirectories in each of them.
     pub inner: u64,
-    /// Files in each of those.
+    /// The number of files in each subdirectory.
     pub files: u64,
-    /// Bytes of the big file, most of them holes.
+    /// The size in bytes of the big file, which consists mostly of holes.
     pub big: u64,
-    /// Whether space is allocated that was never written. Whether such space counts as data or as a hole
-    /// depends on what happens to be in memory: then holes cannot be compared.
+    /// True if space may be allocated without being written. Whether such space is reported as data
+    /// or as a hole depends on the page cache, so holes cannot be compared then.
     pub allocate: bool,
 }
 
@@ -39,8 +42,8 @@ impl Shape {
         format!("d{}", rng.below(self.inner))
     }
 
-    /// A directory that is probably there.
-    fn directory(&self, rng: &mut Rng) -> PathBuf {
+    /// Returns the path of a random directory that probably exists.
+    fn random_directory(&self, rng: &mut Rng) -> PathBuf {
         let mut path = PathBuf::from(self.outer(rng));
         if !rng.one_in(4) {
             path.push(self.inner(rng));
@@ -51,30 +54,30 @@ impl Shape {
         path
     }
 
-    /// A file that is probably there.
-    fn file(&self, rng: &mut Rng) -> PathBuf {
-        self.directory(rng)
+    /// Returns the path of a random file that probably exists.
+    fn random_file(&self, rng: &mut Rng) -> PathBuf {
+        self.random_directory(rng)
             .join(format!("f{}", rng.below(self.files)))
     }
 }
 
-/// A running storm.
+/// A running stress workload.
 pub struct Storm {
     stop: Arc<AtomicBool>,
-    done: Arc<AtomicU64>,
+    attempts: Arc<AtomicU64>,
     workers: Vec<JoinHandle<()>>,
 }
 
 impl Storm {
     /// Starts `threads` threads on the tree at `root`.
     pub fn start(root: &Path, shape: Shape, threads: usize, seed: u64) -> Storm {
-        let (stop, done) = (
+        let (stop, attempts) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
         let workers = (0..threads)
             .map(|t| {
-                let (stop, done) = (stop.clone(), done.clone());
+                let (stop, attempts) = (stop.clone(), attempts.clone());
                 let mut actor = Actor::new(
                     root.to_owned(),
                     shape,
@@ -83,45 +86,45 @@ impl Storm {
                 std::thread::spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         actor.act();
-                        done.fetch_add(1, Ordering::Relaxed);
+                        attempts.fetch_add(1, Ordering::Relaxed);
                     }
                 })
             })
             .collect();
         Storm {
             stop,
-            done,
+            attempts,
             workers,
         }
     }
 
-    /// Changes tried so far.
-    pub fn done(&self) -> u64 {
-        self.done.load(Ordering::Relaxed)
+    /// Returns the number of changes attempted so far.
+    pub fn attempts(&self) -> u64 {
+        self.attempts.load(Ordering::Relaxed)
     }
 
-    /// Waits until `n` changes have been tried.
-    pub fn wait_done(&self, n: u64, limit: Duration) {
-        let end = Instant::now() + limit;
-        while self.done() < n {
+    /// Waits until `n` changes have been attempted.
+    pub fn wait_for_attempts(&self, n: u64, limit: Duration) {
+        let deadline = Instant::now() + limit;
+        while self.attempts() < n {
             assert!(
-                Instant::now() < end,
+                Instant::now() < deadline,
                 "only {} of {n} changes within {limit:?}",
-                self.done()
+                self.attempts()
             );
             assert!(
                 !self.workers.iter().any(JoinHandle::is_finished),
-                "a thread of the storm met an error"
+                "a storm thread failed"
             );
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Ends it. No thread may have met an error that a plain directory does not give.
+    /// Stops the threads. Panics if any of them got an error that a plain directory never returns.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         for worker in self.workers {
-            worker.join().expect("the storm met an error");
+            worker.join().expect("a storm thread failed");
         }
     }
 }

@@ -10,7 +10,7 @@ pub struct Versions(Vec<(PathBuf, Vec<u8>)>);
 
 impl Versions {
     /// Reads all regular files below `root`, except those in `.understudy`.
-    pub fn of(root: &Path) -> Versions {
+    pub fn read(root: &Path) -> Versions {
         let (mut versions, mut pending) = (Vec::new(), vec![PathBuf::new()]);
         while let Some(directory) = pending.pop() {
             for entry in fs::read_dir(root.join(&directory)).expect("list a directory") {
@@ -90,7 +90,7 @@ mod tests {
         let lab = crate::lab::Lab::new("survivors");
         let root = lab.dir.as_path();
         write_files(root, "old", &["a", "d/b", "d/c"]);
-        let versions = Versions::of(root);
+        let versions = Versions::read(root);
         versions.assert_in(root);
         fs::remove_file(root.join("a")).expect("remove");
         write_files(root, "new", &["d/b"]);

@@ -22,7 +22,7 @@ fn read_list(variable: &str) -> Option<Vec<String>> {
     Some(text.split(',').map(str::to_owned).collect())
 }
 
-fn survives_faults(ack: AckMode) {
+fn assert_survives_faults(ack: AckMode) {
     let name = ack.as_str();
     if let Some(modes) = read_list("UNDERSTUDY_FAULT_ACK") {
         assert!(
@@ -51,20 +51,20 @@ fn survives_faults(ack: AckMode) {
 
 #[test]
 fn ack_fsync() {
-    survives_faults(AckMode::Fsync);
+    assert_survives_faults(AckMode::Fsync);
 }
 
 #[test]
 fn ack_memory() {
-    survives_faults(AckMode::Memory);
+    assert_survives_faults(AckMode::Memory);
 }
 
 #[test]
 fn ack_disk() {
-    survives_faults(AckMode::Disk);
+    assert_survives_faults(AckMode::Disk);
 }
 
 #[test]
 fn ack_async() {
-    survives_faults(AckMode::Async);
+    assert_survives_faults(AckMode::Async);
 }

@@ -1,7 +1,7 @@
-//! The hosts are what scenarios take them for: separate machines whose links can be cut, whose
-//! power can go, and which leave nothing behind.
+//! Tests that simulated hosts behave as the scenarios assume: they are isolated, their links can be
+//! cut, they can be powered off, and they leave nothing behind.
 
-#![allow(clippy::unwrap_used)] // a panic is how a test fails
+#![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
 use rustix::process::Signal;
 use std::net::SocketAddr;
@@ -14,21 +14,22 @@ use tests::lab::scenario;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Asks for a TCP connection from `host`; bash can do that everywhere.
-fn connects(host: &Host, to: SocketAddr) -> bool {
-    let words = format!("exec 3<>/dev/tcp/{}/{}", to.ip(), to.port());
-    host.try_run(["timeout", "1", "bash", "-c", &words])
+/// Returns true if `host` can open a TCP connection to `to`. Uses bash, which is available
+/// everywhere.
+fn can_connect(host: &Host, to: SocketAddr) -> bool {
+    let script = format!("exec 3<>/dev/tcp/{}/{}", to.ip(), to.port());
+    host.try_run(["timeout", "1", "bash", "-c", &script])
         .status
         .success()
 }
 
-/// Something that listens on every address of `host`.
+/// Starts a process that listens on all addresses of `host`.
 fn listen(host: &Host) -> std::process::Child {
-    let words = "use IO::Socket::INET; my $s = IO::Socket::INET->new(Listen => 9, LocalPort => 9000, ReuseAddr => 1) or die; \
+    let script = "use IO::Socket::INET; my $s = IO::Socket::INET->new(Listen => 9, LocalPort => 9000, ReuseAddr => 1) or die; \
                  $| = 1; print \"up\\n\"; while (my $c = $s->accept) { close $c }";
     let mut child = host
         .command("perl")
-        .args(["-e", words])
+        .args(["-e", script])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -38,55 +39,61 @@ fn listen(host: &Host) -> std::process::Child {
 }
 
 #[test]
-fn links_carry_until_they_are_cut() {
+fn links_carry_traffic_until_cut() {
     scenario("links", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let link = lab.link(&a, &b);
-        let (mut at_a, mut at_b) = (listen(&a), listen(&b));
-        assert!(connects(&a, link.second_socket(9000)) && connects(&b, link.first_socket(9000)));
+        let (mut listener_a, mut listener_b) = (listen(&a), listen(&b));
+        assert!(
+            can_connect(&a, link.second_socket(9000)) && can_connect(&b, link.first_socket(9000))
+        );
 
-        b.deafen(link.second.0);
-        assert!(!connects(&a, link.second_socket(9000)), "b still hears a");
-        b.undeafen(link.second.0);
-        assert!(connects(&a, link.second_socket(9000)));
+        b.block_incoming(link.second.0);
+        assert!(
+            !can_connect(&a, link.second_socket(9000)),
+            "b still receives packets from a"
+        );
+        b.unblock_incoming(link.second.0);
+        assert!(can_connect(&a, link.second_socket(9000)));
 
         a.set_link(link.first.0, false);
-        assert!(!connects(&b, link.first_socket(9000)));
+        assert!(!can_connect(&b, link.first_socket(9000)));
         a.set_link(link.first.0, true);
-        let back = wait_for(Duration::from_secs(10), || {
-            connects(&b, link.first_socket(9000)).then_some(())
+        let reconnected = wait_for(Duration::from_secs(10), || {
+            can_connect(&b, link.first_socket(9000)).then_some(())
         });
-        assert!(back.is_some());
+        assert!(reconnected.is_some());
         drop((a, b));
-        let _ = (at_a.wait(), at_b.wait());
+        let _ = (listener_a.wait(), listener_b.wait());
     });
 }
 
 #[test]
-fn one_direction_can_be_cut_alone() {
+fn link_can_be_cut_in_one_direction() {
     scenario("one-way", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let link = lab.link(&a, &b);
-        let counted = |host: &Host| -> u64 {
+        let received_packets = |host: &Host| -> u64 {
             host.run(["cat", "/sys/class/net/eth0/statistics/rx_packets"])
                 .trim()
                 .parse()
                 .unwrap()
         };
-        // sysfs shows the namespace it was mounted in; mount one of the host's own.
+        // sysfs shows the network namespace in which it was mounted, so mount a new instance in the
+        // host.
         b.run(["mount", "-t", "sysfs", "sysfs", "/sys"]);
-        a.deafen(link.first.0);
-        let before = counted(&b);
-        assert!(!connects(&a, link.second_socket(9000)));
+        a.block_incoming(link.first.0);
+        let before = received_packets(&b);
+        assert!(!can_connect(&a, link.second_socket(9000)));
         assert!(
-            counted(&b) > before,
-            "a's packets reach b though a hears nothing"
+            received_packets(&b) > before,
+            "a's packets must reach b although a receives nothing"
         );
     });
 }
 
 #[test]
-fn hosts_have_names_mounts_and_processes_of_their_own() {
+fn hosts_have_private_names_mounts_and_processes() {
     scenario("own", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         assert!(
@@ -105,13 +112,13 @@ fn hosts_have_names_mounts_and_processes_of_their_own() {
         assert!(!a.dir.join("here").exists() && !b.view(&a.dir).join("here").exists());
         assert!(
             b.run(["ps", "-e"]).lines().count() < 5,
-            "b sees processes of others"
+            "b can see the processes of other hosts"
         );
     });
 }
 
 #[test]
-fn power_off_ends_every_process() {
+fn power_off_kills_every_process() {
     scenario("power", LIMIT, |lab| {
         let mut a = lab.host("a");
         let mut stubborn = a
@@ -119,22 +126,22 @@ fn power_off_ends_every_process() {
             .args(["-c", "trap '' TERM; setsid sleep 1000 & sleep 1000"])
             .spawn()
             .unwrap();
-        let inside = wait_for(LIMIT, || only_child(stubborn.id())).unwrap();
+        let inner_pid = wait_for(LIMIT, || only_child(stubborn.id())).unwrap();
         a.power_off();
         assert!(!a.is_up());
         let _ = stubborn.wait();
-        assert!(!Path::new(&format!("/proc/{inside}")).exists());
+        assert!(!Path::new(&format!("/proc/{inner_pid}")).exists());
     });
 }
 
 #[test]
-fn a_host_ends_with_its_test() {
+fn host_exits_when_test_is_killed() {
     testbed::require_root();
-    // A test process that is killed: the pipe to the host's first process closes with it.
-    let hand = tests::lab::hand();
+    // Simulate a killed test process, whose pipe to the host's init process closes.
+    let helper = tests::lab::hand();
     let script = format!(
         "sleep 1000 | unshare --pid --fork --kill-child --uts {} init us-orphan",
-        hand.display()
+        helper.display()
     );
     let mut test = Command::new("bash")
         .args(["-c", &script])
@@ -150,8 +157,8 @@ fn a_host_ends_with_its_test() {
         .map(|pid| pid.parse().unwrap())
         .collect();
     kill(children[0], Signal::KILL);
-    let ended = wait_for(LIMIT, || test.try_wait().unwrap());
-    assert!(ended.is_some(), "the host outlived the pipe");
+    let exit_status = wait_for(LIMIT, || test.try_wait().unwrap());
+    assert!(exit_status.is_some(), "the host outlived the pipe");
 }
 
 #[test]
@@ -169,7 +176,7 @@ fn small_disks_fill_up() {
 
 #[test]
 #[should_panic(expected = "deadline")]
-fn a_stuck_scenario_is_ended() {
+fn stuck_scenario_hits_deadline() {
     scenario("stuck", Duration::from_secs(2), |lab| {
         let a = lab.host("a");
         a.run(["sleep", "1000"]);

@@ -1,11 +1,11 @@
-//! How the code is laid out: in every folder its files and folders use each other in one direction, so that each can be read with what
-//! stands below it; and what decides touches neither disks, sockets, processes nor clocks.
+//! Checks the structure of the code. The modules within each directory have no cyclic dependencies,
+//! and the decision modules use no disks, sockets, processes or clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What decides, and what it may not name.
+/// The decision modules of `cluster`, and the names that they must not use.
 const PURE: [&str; 5] = ["controller", "failover", "heartbeat", "quorum", "replica"];
 const IMPURE: [&str; 10] = [
     "std::fs",
@@ -20,41 +20,44 @@ const IMPURE: [&str; 10] = [
     "crate::daemon",
 ];
 
-/// Circles that are still there, each to be opened: none may come to them, and who opens one takes it off.
-const KNOWN: &[&str] = &[];
+/// Dependency cycles that are tolerated for now. Do not add entries, and remove an entry when its
+/// cycle is broken.
+const KNOWN_CYCLES: &[&str] = &[];
 
-/// A module by its path in the crate.
-type Module = Vec<String>;
+/// The path of a module within its crate.
+type ModulePath = Vec<String>;
 
-struct Source {
+struct CrateSource {
     crate_name: &'static str,
-    /// Without comments and tests.
-    modules: BTreeMap<Module, String>,
+    /// The source text of each module, without comments and tests.
+    modules: BTreeMap<ModulePath, String>,
 }
 
-fn sources() -> Vec<Source> {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+fn read_sources() -> Vec<CrateSource> {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |crate_name: &'static str| {
-        let root = top.join(crate_name).join("src");
+        let root = workspace.join(crate_name).join("src");
         let mut modules = BTreeMap::new();
-        let mut folders = vec![root.clone()];
-        while let Some(folder) = folders.pop() {
-            for path in fs::read_dir(folder)
+        let mut directories = vec![root.clone()];
+        while let Some(directory) = directories.pop() {
+            for path in fs::read_dir(directory)
                 .expect("list the sources")
-                .map(|entry| entry.expect("an entry").path())
+                .map(|entry| entry.expect("read a directory entry").path())
             {
                 if path.is_dir() {
-                    folders.push(path);
-                } else if path.extension().is_some_and(|end| end == "rs") {
+                    directories.push(path);
+                } else if path.extension().is_some_and(|extension| extension == "rs") {
                     modules.insert(
-                        name(&path, &root),
-                        product(&fs::read_to_string(&path).expect("read a source")),
+                        module_path(&path, &root),
+                        strip_comments_and_tests(
+                            &fs::read_to_string(&path).expect("read a source file"),
+                        ),
                     );
                 }
             }
         }
         modules.retain(|module, _| !module.iter().any(|part| part == "tests"));
-        Source {
+        CrateSource {
             crate_name,
             modules,
         }
@@ -64,12 +67,12 @@ fn sources() -> Vec<Source> {
         .into()
 }
 
-fn name(path: &Path, root: &Path) -> Module {
+fn module_path(path: &Path, root: &Path) -> ModulePath {
     let path: PathBuf = path
         .strip_prefix(root)
-        .expect("below the root")
+        .expect("the path is below the root")
         .with_extension("");
-    let mut parts: Module = path
+    let mut parts: ModulePath = path
         .iter()
         .map(|part| part.to_string_lossy().into_owned())
         .collect();
@@ -77,13 +80,13 @@ fn name(path: &Path, root: &Path) -> Module {
     parts
 }
 
-fn product(text: &str) -> String {
-    let product = text
+fn strip_comments_and_tests(text: &str) -> String {
+    let non_test_code = text
         .split("#[cfg(test)]\nmod tests {")
         .next()
         .unwrap_or_default();
     let mut hidden = false;
-    let code = product
+    let code = non_test_code
         .lines()
         .map(|line| line.split("//").next().unwrap_or_default())
         .filter(|line| {
@@ -96,8 +99,8 @@ fn product(text: &str) -> String {
     code.collect::<Vec<_>>().join(" ")
 }
 
-/// `a::{b, c::{d, e}}` as `a::b`, `a::c::d`, `a::c::e`.
-fn each(path: &str) -> Vec<String> {
+/// Expands `a::{b, c::{d, e}}` to `a::b`, `a::c::d` and `a::c::e`.
+fn expand_use_tree(path: &str) -> Vec<String> {
     let path = path.trim();
     let Some((head, tail)) = path.split_once('{') else {
         return vec![
@@ -110,47 +113,54 @@ fn each(path: &str) -> Vec<String> {
     };
     let tail = tail.strip_suffix('}').unwrap_or(tail);
     let (mut parts, mut depth) = (vec![String::new()], 0);
-    for sign in tail.chars() {
-        depth += i32::from(sign == '{') - i32::from(sign == '}');
-        match sign {
+    for character in tail.chars() {
+        depth += i32::from(character == '{') - i32::from(character == '}');
+        match character {
             ',' if depth == 0 => parts.push(String::new()),
-            _ => parts.last_mut().expect("never empty").push(sign),
+            _ => parts.last_mut().expect("never empty").push(character),
         }
     }
     parts
         .iter()
         .filter(|part| !part.trim().is_empty())
-        .flat_map(|part| each(&format!("{head}{}", part.trim())))
+        .flat_map(|part| expand_use_tree(&format!("{head}{}", part.trim())))
         .collect()
 }
 
-/// Everything that `text` names by a path, once from `crate` and `super`, once from a neighbour that it declares.
-fn paths(text: &str) -> Vec<String> {
+/// Returns the paths in `text`: those in `use` declarations, and all others that start with `crate`
+/// or `super`.
+fn referenced_paths(text: &str) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for statement in text
         .split("use ")
         .skip(1)
         .filter_map(|rest| rest.split_once(';'))
     {
-        found.extend(each(statement.0));
+        found.extend(expand_use_tree(statement.0));
     }
     for start in ["crate::", "super::"] {
-        let ends = |sign: char| !(sign.is_alphanumeric() || sign == '_' || sign == ':');
-        found.extend(
-            text.match_indices(start)
-                .map(|(at, _)| text[at..].split(ends).next().unwrap_or_default().to_owned()),
-        );
+        let is_path_end = |character: char| {
+            !(character.is_alphanumeric() || character == '_' || character == ':')
+        };
+        found.extend(text.match_indices(start).map(|(offset, _)| {
+            text[offset..]
+                .split(is_path_end)
+                .next()
+                .unwrap_or_default()
+                .to_owned()
+        }));
     }
     found
 }
 
-impl Source {
-    /// The module in which what `path` names from within `from` is defined, through re-exports.
-    fn resolve(&self, from: &Module, path: &str, depth: usize) -> Option<Module> {
+impl CrateSource {
+    /// Resolves `path`, as written in module `from`, to the module that defines the item. Follows
+    /// re-exports.
+    fn resolve(&self, from: &ModulePath, path: &str, depth: usize) -> Option<ModulePath> {
         let mut parts = path.split("::").filter(|part| !part.is_empty()).peekable();
-        let mut at = from.clone();
+        let mut current = from.clone();
         match parts.peek()? {
-            &"crate" => at.clear(),
+            &"crate" => current.clear(),
             &"super" | &"self" => {}
             &first
                 if self
@@ -160,68 +170,69 @@ impl Source {
         }
         while let Some(part) = parts.next_if(|part| matches!(*part, "crate" | "super" | "self")) {
             if part == "super" {
-                at.pop();
+                current.pop();
             }
         }
         while let Some(part) = parts.next_if(|part| {
             self.modules
-                .contains_key(&[at.clone(), vec![(*part).to_owned()]].concat())
+                .contains_key(&[current.clone(), vec![(*part).to_owned()]].concat())
         }) {
-            at.push(part.to_owned());
+            current.push(part.to_owned());
         }
-        // A whole module.
+        // The path names a module, not an item.
         let Some(item) = parts.next() else {
-            return Some(at);
+            return Some(current);
         };
-        let exported = self.modules[&at]
+        let exported = self.modules[&current]
             .split("pub")
             .skip(1)
             .filter_map(|rest| rest.split_once("use ")?.1.split_once(';'));
-        let again = exported
-            .flat_map(|(statement, _)| each(statement))
+        let reexport = exported
+            .flat_map(|(statement, _)| expand_use_tree(statement))
             .find(|path| path.rsplit("::").next() == Some(item));
-        match again {
-            Some(path) if depth < 4 => self.resolve(&at, &path, depth + 1).or(Some(at)),
-            _ => Some(at),
+        match reexport {
+            Some(path) if depth < 4 => self.resolve(&current, &path, depth + 1).or(Some(current)),
+            _ => Some(current),
         }
     }
 
-    /// Circles among the rooms of each folder. Its `mod.rs` is the door: it knows all, and what it defines all may use.
-    fn circles(&self) -> Vec<String> {
-        let mut uses: BTreeMap<Module, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
+    /// Returns the dependency cycles among sibling modules. A parent module is exempt: it may use
+    /// all its children, and they may use its items.
+    fn find_cycles(&self) -> Vec<String> {
+        let mut uses: BTreeMap<ModulePath, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
         for (from, text) in &self.modules {
-            for to in paths(text)
+            for to in referenced_paths(text)
                 .iter()
                 .filter_map(|path| self.resolve(from, path, 0))
             {
                 let common = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
-                if let (Some(one), Some(other)) = (from.get(common), to.get(common)) {
+                if let (Some(user), Some(used)) = (from.get(common), to.get(common)) {
                     uses.entry(from[..common].to_vec())
                         .or_default()
-                        .entry(one.clone())
+                        .entry(user.clone())
                         .or_default()
-                        .insert(other.clone());
+                        .insert(used.clone());
                 }
             }
         }
-        let circles = uses.into_iter().flat_map(|(folder, rooms)| {
-            let place = [vec![self.crate_name.to_owned()], folder]
+        let cycles = uses.into_iter().flat_map(|(directory, graph)| {
+            let location = [vec![self.crate_name.to_owned()], directory]
                 .concat()
                 .join("/");
-            knots(&rooms)
+            cyclic_components(&graph)
                 .into_iter()
-                .map(move |knot| format!("{place}: {}", knot.join(" ")))
+                .map(move |component| format!("{location}: {}", component.join(" ")))
         });
-        circles.collect()
+        cycles.collect()
     }
 }
 
-fn reached(rooms: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<String> {
-    let (mut seen, mut left) = (BTreeSet::new(), vec![from.to_owned()]);
-    while let Some(room) = left.pop() {
-        left.extend(
-            rooms
-                .get(&room)
+fn reachable_from(graph: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<String> {
+    let (mut seen, mut pending) = (BTreeSet::new(), vec![from.to_owned()]);
+    while let Some(module) = pending.pop() {
+        pending.extend(
+            graph
+                .get(&module)
                 .into_iter()
                 .flatten()
                 .filter(|next| seen.insert((*next).clone()))
@@ -231,70 +242,74 @@ fn reached(rooms: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<S
     seen
 }
 
-/// Rooms that reach each other.
-fn knots(rooms: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<Vec<String>> {
-    let reach: BTreeMap<&String, BTreeSet<String>> = rooms
+/// Returns the strongly connected components that have more than one module.
+fn cyclic_components(graph: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<Vec<String>> {
+    let reach: BTreeMap<&String, BTreeSet<String>> = graph
         .keys()
-        .map(|room| (room, reached(rooms, room)))
+        .map(|module| (module, reachable_from(graph, module)))
         .collect();
-    let returns =
-        |room: &String, other: &String| reach.get(other).is_some_and(|back| back.contains(room));
-    let knot = |room: &String| {
-        reach[room]
+    let leads_back = |module: &String, other: &String| {
+        reach.get(other).is_some_and(|back| back.contains(module))
+    };
+    let component = |module: &String| {
+        reach[module]
             .iter()
-            .filter(|other| returns(room, other))
+            .filter(|other| leads_back(module, other))
             .cloned()
             .collect::<Vec<_>>()
     };
-    rooms
+    graph
         .keys()
-        .map(knot)
-        .filter(|knot| knot.len() > 1)
+        .map(component)
+        .filter(|component| component.len() > 1)
         .collect()
 }
 
 #[test]
-fn rooms_use_each_other_in_one_direction() {
-    let found: BTreeSet<String> = sources().iter().flat_map(Source::circles).collect();
-    let known: BTreeSet<String> = KNOWN.iter().map(ToString::to_string).collect();
+fn sibling_modules_have_no_dependency_cycles() {
+    let found: BTreeSet<String> = read_sources()
+        .iter()
+        .flat_map(CrateSource::find_cycles)
+        .collect();
+    let known: BTreeSet<String> = KNOWN_CYCLES.iter().map(ToString::to_string).collect();
     let (new, gone): (Vec<_>, Vec<_>) = (
         found.difference(&known).collect(),
         known.difference(&found).collect(),
     );
-    assert!(new.is_empty(), "new circles: {new:#?}");
+    assert!(new.is_empty(), "new dependency cycles: {new:#?}");
     assert!(
         gone.is_empty(),
-        "opened, and to be taken off the list: {gone:#?}"
+        "these cycles no longer exist; remove them from the list: {gone:#?}"
     );
 }
 
 #[test]
-fn what_decides_does_nothing_else() {
-    let cluster = sources()
+fn decision_modules_perform_no_io() {
+    let cluster = read_sources()
         .into_iter()
         .find(|source| source.crate_name == "cluster")
-        .expect("it is there");
+        .expect("the cluster crate exists");
     for (module, text) in cluster.modules.iter().filter(|(module, _)| {
         module
             .first()
             .is_some_and(|first| PURE.contains(&first.as_str()))
     }) {
         let bad: Vec<_> = IMPURE.iter().filter(|word| text.contains(**word)).collect();
-        assert!(bad.is_empty(), "{} names {bad:?}", module.join("/"));
+        assert!(bad.is_empty(), "{} uses {bad:?}", module.join("/"));
     }
 }
 
 #[test]
-fn a_circle_is_found() {
+fn dependency_cycle_is_detected() {
     let module = |name: &str, text: &str| (vec![name.to_owned()], text.to_owned());
     let modules = [
         (Vec::new(), String::new()),
         module("a", "use crate::b::{B, C};"),
         module("b", "fn f() { super::a::g() }"),
     ];
-    let source = Source {
+    let source = CrateSource {
         crate_name: "x",
         modules: modules.into(),
     };
-    assert_eq!(source.circles(), ["x: a b"]);
+    assert_eq!(source.find_cycles(), ["x: a b"]);
 }

@@ -1,5 +1,6 @@
-//! The packages, as `packaging/build` makes them: sound by Debian's own judge, installed, kept while something runs, removed without
-//! remains. In a root made of this machine's files, of which nothing stays.
+//! Tests the packages that `packaging/build` creates. They must pass lintian, install, refuse
+//! removal while in use, and leave nothing behind when removed. The test runs in a temporary root
+//! that is based on this machine's files.
 
 use std::process::Command;
 use tests::lab::understudy;
@@ -10,12 +11,12 @@ const PACKAGING: testbed::SlowSuite = testbed::SlowSuite {
 };
 
 #[test]
-fn installed_and_removed() {
+fn packages_install_and_remove_cleanly() {
     if !PACKAGING.should_run() {
         return;
     }
     testbed::require_root();
-    let story = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/packages/story");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/packages/story");
     let mut command = Command::new("timeout");
     command.args([
         "600",
@@ -26,11 +27,11 @@ fn installed_and_removed() {
         "--kill-child",
         "--propagation",
         "private",
-        story,
+        script,
     ]);
     let status = command.arg(understudy()).status().expect("run unshare");
     assert!(
         status.success(),
-        "the last line of what it says is what failed"
+        "the last line of the output names the step that failed"
     );
 }

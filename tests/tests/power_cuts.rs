@@ -1,49 +1,55 @@
-//! Power cuts of real machines, as far as a machine can be simulated: two guests whose disks drop what was not flushed.
-//! `UNDERSTUDY_POWER_CUTS=N` for N cuts, `UNDERSTUDY_SEED=N` to repeat their choices.
+//! Power cuts of two virtual machines whose disks drop unflushed writes.
+//!
+//! `UNDERSTUDY_POWER_CUTS=N` sets the number of cuts, and `UNDERSTUDY_SEED=N` repeats a run.
 
 use std::time::Duration;
 use tests::lab::scenario;
-use tests::machines::{GUESTS, Story, deck};
+use tests::machines::{GUESTS, PowerCutPair, shuffled_kinds};
 use tests::rng::{Rng, seed};
 
-/// Every kind is among them. `UNDERSTUDY_POWER_CUTS=20` takes seven minutes on two cores that do nothing else.
-const CUTS: usize = 10;
-/// Guests are slow, and the machine they run on may be busy.
-const LIMIT_BEGIN: Duration = Duration::from_secs(300);
-const LIMIT_CUT: Duration = Duration::from_secs(90);
+/// The default number of cuts, which covers every kind. `UNDERSTUDY_POWER_CUTS=20` takes seven
+/// minutes on two otherwise idle cores.
+const DEFAULT_CUTS: usize = 10;
+/// The time limits are generous, because guests are slow and the host may be busy.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT_PER_CUT: Duration = Duration::from_secs(90);
 
-fn cuts() -> usize {
+fn cut_count() -> usize {
     let number = |text: String| text.parse().expect("UNDERSTUDY_POWER_CUTS is a number");
-    std::env::var("UNDERSTUDY_POWER_CUTS").map_or(CUTS, number)
+    std::env::var("UNDERSTUDY_POWER_CUTS").map_or(DEFAULT_CUTS, number)
 }
 
 #[test]
-fn nothing_flushed_is_lost_and_nothing_changed_is_unmarked() {
+fn flushed_data_and_dirty_regions_survive_power_cuts() {
     if !GUESTS.should_run() {
         return;
     }
-    let cuts = cuts();
-    scenario("power", LIMIT_BEGIN + LIMIT_CUT * cuts as u32, move |lab| {
-        let seed = seed("power cuts");
-        let kinds = deck(cuts, &mut Rng::new(seed));
-        let mut story = Story::begin(lab, seed);
-        for (n, kind) in kinds.into_iter().enumerate() {
-            eprintln!("cut {} of {cuts}", n + 1);
-            story.cycle(kind);
-        }
-        story.finish();
-    });
+    let cuts = cut_count();
+    scenario(
+        "power",
+        SETUP_TIMEOUT + TIMEOUT_PER_CUT * cuts as u32,
+        move |lab| {
+            let seed = seed("power cuts");
+            let kinds = shuffled_kinds(cuts, &mut Rng::new(seed));
+            let mut pair = PowerCutPair::start(lab, seed);
+            for (n, kind) in kinds.into_iter().enumerate() {
+                eprintln!("cut {} of {cuts}", n + 1);
+                pair.run_cycle(kind);
+            }
+            pair.finish();
+        },
+    );
 }
 
-/// The control: were flushes not kept, the same judge would say so.
+/// Negative control: the checker must report missing data if the disks ignore flushes.
 #[test]
-fn disks_that_lie_about_flushes_are_found_out() {
+fn checker_detects_ignored_flushes() {
     if !GUESTS.should_run() {
         return;
     }
-    scenario("lying", LIMIT_BEGIN + LIMIT_CUT, |lab| {
-        let mut story = Story::begin(lab, seed("lying disks"));
-        let (flushed, missing) = story.with_lying_disks();
+    scenario("lying", SETUP_TIMEOUT + TIMEOUT_PER_CUT, |lab| {
+        let mut pair = PowerCutPair::start(lab, seed("lying disks"));
+        let (flushed, missing) = pair.cut_with_ignored_flushes();
         eprintln!(
             "{flushed} flushed, {} missing, for example {:?}",
             missing.len(),
@@ -51,7 +57,7 @@ fn disks_that_lie_about_flushes_are_found_out() {
         );
         assert!(
             flushed > 0 && !missing.is_empty(),
-            "of {flushed} flushed versions none is missing, although no flush was kept"
+            "none of {flushed} flushed versions is missing, although all flushes were ignored"
         );
     });
 }

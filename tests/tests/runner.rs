@@ -97,7 +97,7 @@ impl Workspace {
 
 impl Report {
     #[track_caller]
-    fn ends(self, status: i32, last_line: &str) -> Report {
+    fn assert_result(self, status: i32, last_line: &str) -> Report {
         assert_eq!(
             (self.0, self.1.lines().last()),
             (Some(status), Some(last_line))
@@ -106,7 +106,7 @@ impl Report {
     }
 
     #[track_caller]
-    fn contains(self, text: &str) -> Report {
+    fn assert_contains(self, text: &str) -> Report {
         assert!(self.1.contains(text), "missing from the output: {text}");
         self
     }
@@ -116,14 +116,14 @@ impl Report {
 fn skipped_tests_are_grouped_by_reason_and_do_not_pass() {
     let report = Workspace::new()
         .run(&["--quick", "good_"], &[])
-        .ends(0, "1 passed, 0 failed, 7 skipped")
-        .contains(
+        .assert_result(0, "1 passed, 0 failed, 7 skipped")
+        .assert_contains(
             "Skipped: no tool\n    sample/controls::good_lacks_a_tool\n    \
              sample/controls::good_lacks_it_in_a_thread\n",
         )
-        .contains("without --quick\n    sample/controls::good_needs_root\n")
-        .contains("--full\n    sample/controls::good_is_slow\n")
-        .contains("a measurement\n    sample/controls::good_is_ignored\n");
+        .assert_contains("without --quick\n    sample/controls::good_needs_root\n")
+        .assert_contains("--full\n    sample/controls::good_is_slow\n")
+        .assert_contains("a measurement\n    sample/controls::good_is_ignored\n");
     assert!(!report.1.contains("setup with"));
 }
 
@@ -131,28 +131,28 @@ fn skipped_tests_are_grouped_by_reason_and_do_not_pass() {
 fn under_ci_only_missing_prerequisites_become_failures() {
     Workspace::new()
         .run(&["--quick", "good_"], &[("CI", "true")])
-        .ends(1, "1 passed, 2 failed, 5 skipped")
-        .contains("    sample/controls::good_lacks_a_tool: exit status 101");
+        .assert_result(1, "1 passed, 2 failed, 5 skipped")
+        .assert_contains("    sample/controls::good_lacks_a_tool: exit status 101");
 }
 
 #[test]
 fn failures_and_crashes_are_named_and_other_tests_still_run() {
     Workspace::new()
         .run(&["--quick", "bad_", "good_passes"], &[])
-        .ends(1, "1 passed, 4 failed, 0 skipped")
-        .contains("the cause")
-        .contains("    sample/controls::bad_fails: exit status 101")
-        .contains("    sample/controls::bad_skips_then_fails: exit status 101")
-        .contains("    sample/controls::bad_crashes: killed by signal 6")
-        .contains("    sample/controls::bad_exits_early: exited without reporting a result");
+        .assert_result(1, "1 passed, 4 failed, 0 skipped")
+        .assert_contains("the cause")
+        .assert_contains("    sample/controls::bad_fails: exit status 101")
+        .assert_contains("    sample/controls::bad_skips_then_fails: exit status 101")
+        .assert_contains("    sample/controls::bad_crashes: killed by signal 6")
+        .assert_contains("    sample/controls::bad_exits_early: exited without reporting a result");
 }
 
 #[test]
 fn a_hanging_test_is_named() {
     Workspace::new()
         .run(&["--quick", "hangs"], &[("UNDERSTUDY_TEST_TIMEOUT", "1")])
-        .ends(1, "0 passed, 1 failed, 0 skipped")
-        .contains("    sample/controls::hangs: timed out");
+        .assert_result(1, "0 passed, 1 failed, 0 skipped")
+        .assert_contains("    sample/controls::hangs: timed out");
 }
 
 #[test]
@@ -165,8 +165,8 @@ fn a_program_that_crashes_at_startup_is_named() {
     );
     workspace
         .run(&["--quick", "good_passes"], &[])
-        .ends(1, "1 passed, 1 failed, 0 skipped")
-        .contains("    sample/startup: crashed or hung");
+        .assert_result(1, "1 passed, 1 failed, 0 skipped")
+        .assert_contains("    sample/startup: crashed or hung");
 }
 
 #[test]
@@ -175,15 +175,15 @@ fn a_program_that_does_not_compile_is_named() {
     workspace.write("tests/broken.rs", "not Rust");
     workspace
         .run(&["--quick"], &[])
-        .ends(1, "0 passed, 1 failed, 0 skipped")
-        .contains("    sample (test \"broken\"): does not compile");
+        .assert_result(1, "0 passed, 1 failed, 0 skipped")
+        .assert_contains("    sample (test \"broken\"): does not compile");
 }
 
 #[test]
 fn a_filter_that_matches_nothing_fails() {
     Workspace::new()
         .run(&["--quick", "misspelt"], &[])
-        .ends(1, "0 passed, 1 failed, 0 skipped");
+        .assert_result(1, "0 passed, 1 failed, 0 skipped");
 }
 
 #[test]
@@ -193,16 +193,16 @@ fn higher_tiers_run_setup_and_more_tests() {
     let filters = ["good_", "fuzz", "doctests"];
     workspace
         .run(&filters, &[])
-        .ends(0, "4 passed, 0 failed, 6 skipped")
-        .contains("setup with ''");
+        .assert_result(0, "4 passed, 0 failed, 6 skipped")
+        .assert_contains("setup with ''");
     workspace
         .run(&[&["--full"], &filters[..]].concat(), &[])
-        .ends(0, "6 passed, 0 failed, 4 skipped")
-        .contains("setup with '--full'")
-        .contains("Skipped: /no/such/tool is missing");
+        .assert_result(0, "6 passed, 0 failed, 4 skipped")
+        .assert_contains("setup with '--full'")
+        .assert_contains("Skipped: /no/such/tool is missing");
     workspace.write("tests/setup", "#!/bin/sh\nexit 1\n");
     workspace
         .run(&[], &[])
-        .ends(1, "0 passed, 1 failed, 0 skipped")
-        .contains("    tests/setup: exit status 1");
+        .assert_result(1, "0 passed, 1 failed, 0 skipped")
+        .assert_contains("    tests/setup: exit status 1");
 }

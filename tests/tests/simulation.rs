@@ -1,29 +1,30 @@
-//! Random histories of a cluster in virtual time; see `tests::sim`.
+//! Runs random histories of a cluster in virtual time; see `tests::sim`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 use tests::rng;
-use tests::sim::{Bad, Plan, Rule, Simulator, Tell, bad};
+use tests::sim::{Defects, Plan, Rule, Simulator, Verbosity, defects};
 
 mod transcripts;
 
-/// Histories in the full tier, about a minute's worth. `UNDERSTUDY_SOAK=N` multiplies them by N.
+/// The number of histories in the full tier, which take about a minute. `UNDERSTUDY_SOAK=N`
+/// multiplies it by N.
 const HISTORIES: u64 = 30_000;
 
 #[test]
-fn no_history_breaks_a_promise() {
+fn no_history_violates_a_guarantee() {
     let first = rng::seed("simulation");
     let soak: u64 = std::env::var("UNDERSTUDY_SOAK")
         .ok()
         .and_then(|n| n.parse().ok())
         .unwrap_or(1);
-    let simulator = Simulator::new(Bad::default());
-    let begun = Instant::now();
+    let simulator = Simulator::new(Defects::default());
+    let started_at = Instant::now();
     let histories = testbed::cases_for_tier(HISTORIES) * soak;
     let (mut slowest, mut acknowledged) = (0, 0);
     for n in 0..histories {
-        let plan = Plan::of(first.wrapping_add(n));
-        let outcome = simulator.play(&plan, Tell::Nothing);
+        let plan = Plan::from_seed(first.wrapping_add(n));
+        let outcome = simulator.run_plan(&plan, Verbosity::Off);
         if let Some(failure) = &outcome.failure {
             panic!("{}", simulator.explain(&plan, failure));
         }
@@ -33,21 +34,21 @@ fn no_history_breaks_a_promise() {
     eprintln!(
         "simulation: {} histories, {acknowledged} operations acknowledged, ready after at most {slowest} virtual ms, in {:.1} s",
         histories,
-        begun.elapsed().as_secs_f64()
+        started_at.elapsed().as_secs_f64()
     );
 }
 
-/// Histories with fencing instead of a quorum, in the full tier.
+/// The number of histories with fencing instead of a quorum, in the full tier.
 const FENCING_HISTORIES: u64 = 6_000;
 
-/// Unlike the other clusters without a witness, these must never have two histories.
+/// Unlike other clusters without a witness, a cluster with fencing must never have a split brain.
 #[test]
 fn fencing_without_a_quorum_loses_no_acknowledged_write() {
     let first = rng::seed("fencing");
-    let simulator = Simulator::new(Bad::default());
+    let simulator = Simulator::new(Defects::default());
     for n in 0..testbed::cases_for_tier(FENCING_HISTORIES) {
         let plan = Plan::with_fencing(first.wrapping_add(n));
-        if let Some(failure) = &simulator.play(&plan, Tell::Nothing).failure {
+        if let Some(failure) = &simulator.run_plan(&plan, Verbosity::Off).failure {
             panic!("{}", simulator.explain(&plan, failure));
         }
     }
@@ -56,189 +57,203 @@ fn fencing_without_a_quorum_loses_no_acknowledged_write() {
 #[test]
 fn faulty_fencing_is_caught() {
     let variants = [
-        Bad {
+        Defects {
             fence_agent_lies: true,
-            ..Bad::default()
+            ..Defects::default()
         },
-        Bad {
+        Defects {
             reuses_fence_result: true,
-            ..Bad::default()
+            ..Defects::default()
         },
-        Bad {
-            table: Some(bad::starts_after_being_fenced),
-            ..Bad::default()
+        Defects {
+            table: Some(defects::starts_after_being_fenced),
+            ..Defects::default()
         },
     ];
     for variant in variants {
         let simulator = Simulator::new(variant);
         let loses_writes = |seed| {
-            let outcome = simulator.play(&Plan::with_fencing(seed), Tell::Nothing);
-            outcome.failure.is_some_and(|it| LOSES.contains(&it.rule))
+            let outcome = simulator.run_plan(&Plan::with_fencing(seed), Verbosity::Off);
+            outcome
+                .failure
+                .is_some_and(|failure_report| DATA_LOSS_RULES.contains(&failure_report.rule))
         };
-        assert!((0..CONTROLS).any(loses_writes), "not caught: {variant:?}");
-    }
-}
-
-/// Histories in which a known-bad variant has to be caught.
-const CONTROLS: u64 = 20_000;
-
-/// Acknowledged operations are missing where somebody serves.
-const LOSES: &[Rule] = &[
-    Rule::TwoHistories,
-    Rule::Stale,
-    Rule::NotKept,
-    Rule::HalfCopy,
-    Rule::Lost,
-];
-
-/// Some history breaks one of these promises; none: whichever.
-fn caught(what: &str, variant: Bad, rules: &[Rule]) {
-    let simulator = Simulator::new(variant);
-    let breaks = |seed: u64| {
-        simulator
-            .play(&Plan::of(seed), Tell::Nothing)
-            .failure
-            .filter(|it| rules.is_empty() || rules.contains(&it.rule))
-    };
-    let (seed, failure) = (0..CONTROLS)
-        .find_map(|seed| Some((seed, breaks(seed)?)))
-        .unwrap_or_else(|| panic!("{what}: not caught in {CONTROLS} histories"));
-    eprintln!("{what}: caught by seed {seed}: {}", failure.text);
-}
-
-#[test]
-fn an_engine_that_acknowledges_before_the_grant_is_caught() {
-    caught(
-        "acknowledges before the grant",
-        Bad {
-            acks_before_grant: true,
-            ..Bad::default()
-        },
-        LOSES,
-    );
-}
-
-#[test]
-fn an_engine_that_leaves_with_changes_on_their_way_is_caught() {
-    caught(
-        "leaves unsettled",
-        Bad {
-            leaves_unsettled: true,
-            ..Bad::default()
-        },
-        LOSES,
-    );
-}
-
-#[test]
-fn a_consent_that_is_not_recorded_is_caught() {
-    caught(
-        "consent unrecorded",
-        Bad {
-            consent_unrecorded: true,
-            ..Bad::default()
-        },
-        LOSES,
-    );
-}
-
-#[test]
-fn what_is_not_recorded_when_a_pair_gets_in_sync_is_caught() {
-    caught(
-        "close in unrecorded",
-        Bad {
-            closes_in_unrecorded: true,
-            ..Bad::default()
-        },
-        &[],
-    );
-    caught(
-        "torn unrecorded",
-        Bad {
-            follows_unrecorded: true,
-            ..Bad::default()
-        },
-        &[Rule::HalfCopy, Rule::Stale, Rule::NotReady],
-    );
-}
-
-#[test]
-fn a_right_that_is_taken_before_it_is_given_up_is_caught() {
-    caught(
-        "follower forgets",
-        Bad {
-            follower_forgets: true,
-            ..Bad::default()
-        },
-        &[],
-    );
-}
-
-#[test]
-fn a_witness_that_keeps_nothing_is_caught() {
-    caught(
-        "witness forgets",
-        Bad {
-            witness_forgets: true,
-            ..Bad::default()
-        },
-        &[],
-    );
-}
-
-#[test]
-fn bad_tables_are_caught() {
-    let with = |table| Bad {
-        table: Some(table),
-        ..Bad::default()
-    };
-    caught("leads with anything", with(bad::leads_with_anything), LOSES);
-    caught(
-        "promotes without asking",
-        with(bad::promotes_without_asking),
-        LOSES,
-    );
-    caught("never asks", with(bad::never_asks), &[Rule::NotReady]);
-    caught("ignores refusals", with(bad::ignores_refusals), &[]);
-}
-
-#[test]
-fn the_same_seed_is_the_same_history() {
-    let (one, two) = (
-        Simulator::new(Bad::default()),
-        Simulator::new(Bad::default()),
-    );
-    for seed in 0..20 {
-        let plan = Plan::of(seed);
-        assert_eq!(
-            one.play(&plan, Tell::Everything).lines,
-            two.play(&plan, Tell::Everything).lines
+        assert!(
+            (0..CONTROL_HISTORIES).any(loses_writes),
+            "not caught: {variant:?}"
         );
     }
 }
 
-/// For work on the cores: how many histories break which promise, and one of each told in full.
+/// The number of histories within which a known defect must be detected.
+const CONTROL_HISTORIES: u64 = 20_000;
+
+/// The rules that are violated when acknowledged operations are missing on a serving node.
+const DATA_LOSS_RULES: &[Rule] = &[
+    Rule::SplitBrain,
+    Rule::Stale,
+    Rule::NoConflictCopy,
+    Rule::Inconsistent,
+    Rule::Lost,
+];
+
+/// Asserts that some history with these defects violates one of `rules`, or any rule if `rules` is
+/// empty.
+fn assert_caught(defect_name: &str, variant: Defects, rules: &[Rule]) {
+    let simulator = Simulator::new(variant);
+    let violation = |seed: u64| {
+        simulator
+            .run_plan(&Plan::from_seed(seed), Verbosity::Off)
+            .failure
+            .filter(|failure_report| rules.is_empty() || rules.contains(&failure_report.rule))
+    };
+    let (seed, failure) = (0..CONTROL_HISTORIES)
+        .find_map(|seed| Some((seed, violation(seed)?)))
+        .unwrap_or_else(|| panic!("{defect_name}: not caught in {CONTROL_HISTORIES} histories"));
+    eprintln!("{defect_name}: caught by seed {seed}: {}", failure.text);
+}
+
 #[test]
-#[ignore = "a measurement"]
+fn ack_before_grant_is_caught() {
+    assert_caught(
+        "acknowledges before the grant",
+        Defects {
+            acks_before_grant: true,
+            ..Defects::default()
+        },
+        DATA_LOSS_RULES,
+    );
+}
+
+#[test]
+fn exit_without_draining_is_caught() {
+    assert_caught(
+        "exits without draining",
+        Defects {
+            exits_without_draining: true,
+            ..Defects::default()
+        },
+        DATA_LOSS_RULES,
+    );
+}
+
+#[test]
+fn unrecorded_consent_is_caught() {
+    assert_caught(
+        "consent is not recorded",
+        Defects {
+            consent_unrecorded: true,
+            ..Defects::default()
+        },
+        DATA_LOSS_RULES,
+    );
+}
+
+#[test]
+fn unrecorded_sync_transitions_are_caught() {
+    assert_caught(
+        "start of mirroring is not recorded",
+        Defects {
+            mirroring_unrecorded: true,
+            ..Defects::default()
+        },
+        &[],
+    );
+    assert_caught(
+        "inconsistency is not recorded",
+        Defects {
+            inconsistency_unrecorded: true,
+            ..Defects::default()
+        },
+        &[Rule::Inconsistent, Rule::Stale, Rule::NotReady],
+    );
+}
+
+#[test]
+fn forgotten_lease_is_caught() {
+    assert_caught(
+        "secondary forgets the lease",
+        Defects {
+            secondary_forgets_lease: true,
+            ..Defects::default()
+        },
+        &[],
+    );
+}
+
+#[test]
+fn forgetful_witness_is_caught() {
+    assert_caught(
+        "witness forgets its records",
+        Defects {
+            witness_forgets: true,
+            ..Defects::default()
+        },
+        &[],
+    );
+}
+
+#[test]
+fn faulty_failover_tables_are_caught() {
+    let with = |table| Defects {
+        table: Some(table),
+        ..Defects::default()
+    };
+    assert_caught(
+        "promotes with any data",
+        with(defects::promotes_with_any_data),
+        DATA_LOSS_RULES,
+    );
+    assert_caught(
+        "promotes without a grant",
+        with(defects::promotes_without_grant),
+        DATA_LOSS_RULES,
+    );
+    assert_caught(
+        "never requests promotion",
+        with(defects::never_requests_promotion),
+        &[Rule::NotReady],
+    );
+    assert_caught("ignores refusals", with(defects::ignores_refusals), &[]);
+}
+
+#[test]
+fn same_seed_gives_same_history() {
+    let (first, second) = (
+        Simulator::new(Defects::default()),
+        Simulator::new(Defects::default()),
+    );
+    for seed in 0..20 {
+        let plan = Plan::from_seed(seed);
+        assert_eq!(
+            first.run_plan(&plan, Verbosity::Detail).lines,
+            second.run_plan(&plan, Verbosity::Detail).lines
+        );
+    }
+}
+
+/// A development aid: prints how many histories violate each rule, and a minimised example of each.
+#[test]
+#[ignore = "a measurement, not a test"]
 fn survey() {
     let first = rng::seed("survey");
     let soak: u64 = std::env::var("UNDERSTUDY_SOAK")
         .ok()
         .and_then(|n| n.parse().ok())
         .unwrap_or(1);
-    let simulator = Simulator::new(Bad::default());
+    let simulator = Simulator::new(Defects::default());
     let mut broken: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     for n in 0..5_000 * soak {
-        let plan = Plan::of(first.wrapping_add(n));
-        if let Some(failure) = simulator.play(&plan, Tell::Nothing).failure {
+        let plan = Plan::from_seed(first.wrapping_add(n));
+        if let Some(failure) = simulator.run_plan(&plan, Verbosity::Off).failure {
             broken
                 .entry(failure.rule)
                 .or_default()
                 .push((plan, failure));
         }
     }
-    eprintln!("{:.1} s", begun.elapsed().as_secs_f64());
+    eprintln!("{:.1} s", started_at.elapsed().as_secs_f64());
     for (rule, cases) in &broken {
         eprintln!("=== {rule:?}: {}", cases.len());
         let shortest = cases

@@ -1,8 +1,12 @@
-//! Two servers as an administrator has them: Debian 12 with systemd, PostgreSQL from its package, set up by the README's own commands.
-//! They are upgraded, restarted and switched off in order, while a client on a third host writes through the virtual address. No
-//! database ever recovers from a crash, and nothing acknowledged is missing, also when the package is removed at the end.
+//! Tests two servers as an administrator would run them: Debian 12 with systemd and the packaged
+//! PostgreSQL, set up with the commands from the README.
 //!
-//! `UNDERSTUDY_REBOOTS=20` for as many of the primary; the time without service of each is printed.
+//! The servers are upgraded, rebooted and shut down cleanly while a client on a third host writes
+//! through the virtual IP. The database must never need crash recovery, and no acknowledged write
+//! may be missing, even after the package is removed at the end.
+//!
+//! `UNDERSTUDY_REBOOTS=20` sets the number of reboots of the primary. The downtime of each is
+//! printed.
 
 #[path = "systemd/apt.rs"]
 mod apt;
@@ -23,18 +27,19 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use testbed::SlowSuite;
-use tests::cluster::client::enter;
+use tests::cluster::client::enter_namespace;
 use tests::engine::wait_for;
 use tests::hosts::{Host, nic, only_child};
 use tests::lab::{Lab, scenario, understudy};
 
-/// For what machines do by themselves, on one that has other work.
-const SOON: Duration = Duration::from_secs(90);
-const LIMIT: Duration = Duration::from_secs(600);
-/// For a connection: an address that moves answers nothing for a moment.
-const CONNECT: Duration = Duration::from_millis(250);
-/// For an answer: a busy disk takes its time.
-const ANSWER: Duration = Duration::from_secs(10);
+/// Timeout for automatic reactions of the machines, allowing for a busy host.
+const REACTION_TIMEOUT: Duration = Duration::from_secs(90);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
+/// The client's connect timeout. It is short because the virtual IP does not respond while it
+/// moves.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The client's response timeout, allowing for a busy disk.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
 
 const SLOW: SlowSuite = SlowSuite {
@@ -44,27 +49,31 @@ const SLOW: SlowSuite = SlowSuite {
 
 #[test]
 fn quick_start_survives_upgrade_and_reboots() {
-    run_with_image("systemd-reboots", "base", story);
+    run_with_image("systemd-reboots", "base", run_quick_start);
 }
 
 #[test]
 fn console_takes_over_a_running_postgresql() {
     if SLOW.should_run() {
-        run_with_image("systemd-console", "base", by_the_console);
+        run_with_image("systemd-console", "base", run_console_setup);
     }
 }
 
 #[test]
 fn migrates_from_a_unit_keepalived_and_pacemaker() {
     if SLOW.should_run() {
-        run_with_image("systemd-coming-from", "pacemaker", coming_from::story);
+        run_with_image(
+            "systemd-coming-from",
+            "pacemaker",
+            coming_from::run_migrations,
+        );
     }
 }
 
 #[test]
 fn redis_started_on_the_secondary_never_serves_stale_data() {
     if SLOW.should_run() {
-        run_with_image("systemd-stale-redis", "redis", stale_redis::story);
+        run_with_image("systemd-stale-redis", "redis", stale_redis::run_scenario);
     }
 }
 
@@ -81,7 +90,11 @@ fn run_with_image(name: &str, variant: &str, body: fn(&Arc<Lab>, &Path)) {
     // The tests share `target/packages`, and two machines are enough load for two cores.
     let _lock = testbed::serialize_tests();
     match prepare_image(variant) {
-        Ok(image) => scenario(name, LIMIT + SOON * reboots(), move |lab| body(lab, &image)),
+        Ok(image) => scenario(
+            name,
+            SCENARIO_TIMEOUT + REACTION_TIMEOUT * reboots(),
+            move |lab| body(lab, &image),
+        ),
         Err(reason) => testbed::skip(&reason),
     }
 }
@@ -136,77 +149,74 @@ fn reboots() -> u32 {
     })
 }
 
-fn story(lab: &Arc<Lab>, image: &Path) {
+fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     let mut pair = Pair::set_up(lab, image, |_| true);
     pair.wait_in_sync(0);
     pair.nodes[0].run("psql -h 10.0.0.100 -U postgres -c 'CREATE TABLE numbers (n INT)'");
     let client = Client::start(&pair.hub);
     client.wait_for_more();
 
-    // An upgrade: the package restarts the daemons under load, and the client does not notice.
+    // The package upgrade restarts the daemons under load. The client must not notice.
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run("dpkg -i /understudy_*.deb")));
     pair.wait_in_sync(0);
     client.wait_for_more();
     assert_eq!(
-        client.notes().broken,
+        client.stats().disconnects,
         0,
-        "the client has lost its connection"
+        "the client lost its connection"
     );
-    let said = pair.nodes[0].run("understudy status pg");
+    let status = pair.nodes[0].run("understudy status pg");
     assert!(
-        said.contains("`understudy swap pg` finishes the upgrade"),
-        "{said}"
+        status.contains("run `understudy swap pg` to complete the upgrade"),
+        "{status}"
     );
     pair.nodes[0].run("understudy swap pg");
     pair.wait_in_sync(1);
-    let said = pair.nodes[0].run("understudy status pg");
-    assert!(!said.contains("upgrade"), "{said}");
+    let status = pair.nodes[0].run("understudy status pg");
+    assert!(!status.contains("upgrade"), "{status}");
 
-    let mut leader = 1;
+    let mut primary = 1;
     let mut outages = Vec::new();
     for _ in 0..reboots() {
         client.take_gap();
-        pair.nodes[leader].reboot();
-        leader = 1 - leader;
-        pair.wait_in_sync(leader);
+        pair.nodes[primary].reboot();
+        primary = 1 - primary;
+        pair.wait_in_sync(primary);
         client.wait_for_more();
         outages.push(client.take_gap());
-        eprintln!(
-            "rebooted: {:.2?} without service",
-            outages[outages.len() - 1]
-        );
+        eprintln!("rebooted: {:.2?} of downtime", outages[outages.len() - 1]);
     }
     outages.sort();
     eprintln!(
-        "reboots, without service: {outages:.2?}, median {:.2?}",
+        "downtime per reboot: {outages:.2?}, median {:.2?}",
         outages[outages.len() / 2]
     );
 
-    // The primary is switched off in order, and comes back later.
-    pair.nodes[leader].run("systemctl poweroff");
-    pair.nodes[leader].wait_off();
+    // The primary is shut down cleanly and returns later.
+    pair.nodes[primary].run("systemctl poweroff");
+    pair.nodes[primary].wait_off();
     client.wait_for_more();
-    pair.nodes[leader].switch_on();
-    pair.wait_in_sync(1 - leader);
+    pair.nodes[primary].power_on();
+    pair.wait_in_sync(1 - primary);
 
-    // Both at once, as before the rack is moved.
+    // Both are shut down at once, as when a rack is moved.
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run("systemctl poweroff")));
     pair.nodes.iter_mut().for_each(Machine::wait_off);
-    pair.nodes.iter_mut().for_each(Machine::switch_on);
-    leader = pair.wait_any_in_sync();
+    pair.nodes.iter_mut().for_each(Machine::power_on);
+    primary = pair.wait_any_in_sync();
     client.wait_for_more();
 
-    pair.nodes.iter().for_each(Machine::must_be_in_order);
+    pair.nodes.iter().for_each(Machine::assert_clean_logs);
     let acknowledged = client.stop();
 
-    // Given up, as docs/operations.md says: the database runs on plain files again.
-    let last = &pair.nodes[leader];
+    // Uninstall as the manual describes. The database then runs on plain files again.
+    let last = &pair.nodes[primary];
     last.run("understudy stop pg");
-    // The one that joined keeps the empty database that gave way to the good one's.
+    // The node that joined holds a conflict copy of its original, empty database.
     last.run("systemctl stop understudy; understudy release --accept kept");
     last.run("apt remove -y understudy");
     last.run("systemctl enable --now postgresql");
@@ -216,7 +226,7 @@ fn story(lab: &Arc<Lab>, image: &Path) {
             .then_some(())
     };
     assert!(
-        wait_for(SOON, ready).is_some(),
+        wait_for(REACTION_TIMEOUT, ready).is_some(),
         "the database does not start without understudy"
     );
     let found = last.run("su postgres -c \"psql -Atc 'SELECT n FROM numbers'\"");
@@ -231,8 +241,9 @@ fn story(lab: &Arc<Lab>, image: &Path) {
     assert_eq!(missing, 0, "of {} acknowledged numbers", acknowledged.len());
 }
 
-/// The distribution's PostgreSQL runs on one server and is only stopped on the other, whose group has another number at first.
-fn by_the_console(lab: &Arc<Lab>, image: &Path) {
+/// Creates the module in the console. The packaged PostgreSQL is running on one server and stopped
+/// on the other, where its group initially has a different GID.
+fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::without_a_module(lab, image);
     let [first, second] = &pair.nodes;
     let group = second.run(
@@ -273,12 +284,12 @@ fn by_the_console(lab: &Arc<Lab>, image: &Path) {
         .get("token")
         .cloned()
     };
-    let token = wait_for(SOON, log_in).expect("a login");
+    let token = wait_for(REACTION_TIMEOUT, log_in).expect("a login");
     let mut new = json!({ "name": "pg", "template": "postgresql", "values": { "address": "10.0.0.100/24", "clients": "10.0.0.0/24" }, "dry_run": true });
-    let checked = wait_for(SOON, || {
+    let checked = wait_for(REACTION_TIMEOUT, || {
         Some(post("modules", &token, &new)).filter(|checked| checked["services"].is_array())
     })
-    .expect("both answer");
+    .expect("both nodes respond");
     let status: Value = serde_json::from_str(&first.run("understudy status --json")).expect("JSON");
     assert_eq!(
         checked["services"],
@@ -293,8 +304,11 @@ fn by_the_console(lab: &Arc<Lab>, image: &Path) {
     assert_eq!(post("modules", &token, &new)["cure"], "nothing was changed");
     first.run("pg_isready");
     second.run(&format!("groupmod -g {} postgres", group.trim()));
-    let made = post("modules", &token, &new);
-    assert!(made["why"].is_null() && made["schema"] == 1, "{made}");
+    let created = post("modules", &token, &new);
+    assert!(
+        created["why"].is_null() && created["schema"] == 1,
+        "{created}"
+    );
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run("! pg_isready && ! systemctl is-enabled postgresql")));
@@ -302,27 +316,27 @@ fn by_the_console(lab: &Arc<Lab>, image: &Path) {
     pair.wait_in_sync(0);
 }
 
-/// The README's commands for two servers, each with the node that it is for, or `both`.
-fn recipe() -> Vec<(String, String)> {
+/// Returns the README's commands for two servers, each with its node name or `both`.
+fn readme_commands() -> Vec<(String, String)> {
     let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md"))
         .expect("read the README");
     let part = text
         .split("## Two servers in ten minutes")
         .nth(1)
         .and_then(|part| part.split("```").nth(1))
-        .expect("it has the commands");
-    let mut who = String::new();
+        .expect("the section has a code block");
+    let mut target_node = String::new();
     let mut lines = Vec::new();
     for line in part.lines().filter(|line| !line.is_empty()) {
         match line.strip_prefix("# ") {
-            Some(words) => {
-                who = words
+            Some(comment) => {
+                target_node = comment
                     .split([':', ' '])
                     .next()
                     .unwrap_or_default()
                     .to_owned()
             }
-            None => lines.push((who.clone(), line.to_owned())),
+            None => lines.push((target_node.clone(), line.to_owned())),
         }
     }
     assert!(lines.len() >= 8, "{lines:?}");
@@ -335,7 +349,7 @@ fn package() -> PathBuf {
         .arg(understudy())
         .env("UNDERSTUDY_LEVEL", "0")
         .output()
-        .expect("run it");
+        .expect("run the build script");
     assert!(
         built.status.success(),
         "{}",
@@ -345,14 +359,17 @@ fn package() -> PathBuf {
         .expect("list the packages")
         .flatten()
         .map(|entry| entry.path());
-    let ours = |path: &PathBuf| {
+    let is_understudy = |path: &PathBuf| {
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("understudy_"))
     };
-    files.into_iter().find(ours).expect("a package for Debian")
+    files
+        .into_iter()
+        .find(is_understudy)
+        .expect("a Debian package")
 }
 
-/// Both servers, and the third host.
+/// Both servers and the third host.
 struct Pair {
     hub: Host,
     nodes: [Machine; 2],
@@ -367,7 +384,7 @@ impl Pair {
         })
     }
 
-    /// As the README tells a newcomer to, with the commands that are `wanted`.
+    /// Sets up the pair by following the README, running only the commands that `wanted` accepts.
     fn set_up(lab: &Arc<Lab>, image: &Path, wanted: fn(&str) -> bool) -> Pair {
         let hub = lab.host("hub");
         hub.run([
@@ -384,33 +401,36 @@ impl Pair {
         hub.run(["ip", "link", "set", "br0", "up"]);
         let nodes = [("node1", "10.0.0.1/24"), ("node2", "10.0.0.2/24")].map(|(name, address)| {
             let host = lab.host(name);
-            let [port, own] = lab.cable(&hub, &host).map(nic);
+            let [port, interface] = lab.create_veth_pair(&hub, &host).map(nic);
             hub.run(["ip", "link", "set", &port, "master", "br0", "up"]);
-            host.run(["ip", "address", "add", address, "dev", &own]);
-            host.run(["ip", "link", "set", &own, "up"]);
+            host.run(["ip", "address", "add", address, "dev", &interface]);
+            host.run(["ip", "link", "set", &interface, "up"]);
             Machine {
                 name,
                 image: image.to_owned(),
                 host,
-                power: None,
+                container: None,
             }
         });
         let mut pair = Pair { hub, nodes };
-        pair.nodes.iter_mut().for_each(Machine::switch_on);
+        pair.nodes.iter_mut().for_each(Machine::power_on);
         for node in &pair.nodes {
             node.wait_up();
-            // The client below knows no passwords.
+            // The test client does not support passwords.
             node.run(
                 "sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf",
             );
         }
         static PACKAGE: LazyLock<PathBuf> = LazyLock::new(package);
         let mut code = String::new();
-        for (who, line) in recipe().into_iter().filter(|(_, line)| wanted(line)) {
+        for (target_node, line) in readme_commands()
+            .into_iter()
+            .filter(|(_, line)| wanted(line))
+        {
             for node in pair
                 .nodes
                 .iter()
-                .filter(|node| who == "both" || who == node.name)
+                .filter(|node| target_node == "both" || target_node == node.name)
             {
                 if let Some(name) = line.strip_prefix("apt install ./") {
                     fs::copy(
@@ -424,46 +444,46 @@ impl Pair {
                     _ => drop(node.run(&line.replace("CODE", &code))),
                 }
                 if line.starts_with("understudy join ") {
-                    pair.nodes[0].wait_invitation_over();
+                    pair.nodes[0].wait_for_invite_exit();
                 }
             }
         }
         pair
     }
 
-    /// `leader` serves, and the other one could take over.
-    fn wait_in_sync(&self, leader: usize) {
-        let node = &self.nodes[leader];
-        let in_sync = || node.serves_in_sync().then_some(());
+    /// Waits until node `primary` is serving and the other node could take over.
+    fn wait_in_sync(&self, primary: usize) {
+        let node = &self.nodes[primary];
+        let in_sync = || node.is_in_sync_primary().then_some(());
         assert!(
-            wait_for(SOON, in_sync).is_some(),
-            "{} does not serve in sync:\n{}",
+            wait_for(REACTION_TIMEOUT, in_sync).is_some(),
+            "{} is not an in-sync primary:\n{}",
             node.name,
             node.run("understudy status; journalctl -n 60 -u understudy")
         );
     }
 
     fn wait_any_in_sync(&self) -> usize {
-        let leads = || self.nodes.iter().position(Machine::serves_in_sync);
-        wait_for(SOON, leads).unwrap_or_else(|| {
+        let find_primary = || self.nodes.iter().position(Machine::is_in_sync_primary);
+        wait_for(REACTION_TIMEOUT, find_primary).unwrap_or_else(|| {
             panic!(
-                "nobody serves in sync:\n{}",
+                "no node is an in-sync primary:\n{}",
                 self.nodes[0].run("understudy status; journalctl -n 60 -u understudy")
             )
         })
     }
 }
 
-/// A server. Its power is the host's.
+/// A server: a systemd-nspawn container on a test host.
 struct Machine {
     name: &'static str,
     image: PathBuf,
     host: Host,
-    power: Option<Child>,
+    container: Option<Child>,
 }
 
 impl Machine {
-    fn switch_on(&mut self) {
+    fn power_on(&mut self) {
         let log = File::options()
             .create(true)
             .append(true)
@@ -478,7 +498,7 @@ impl Machine {
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("share the log"))
             .stderr(log);
-        self.power = Some(boot.spawn().expect("run nsenter"));
+        self.container = Some(boot.spawn().expect("run nsenter"));
     }
 
     fn wait_up(&self) {
@@ -487,33 +507,39 @@ impl Machine {
                 .is_some_and(|output| output.status.success())
                 .then_some(())
         };
-        assert!(wait_for(SOON, up).is_some(), "{} does not start", self.name);
+        assert!(
+            wait_for(REACTION_TIMEOUT, up).is_some(),
+            "{} did not boot",
+            self.name
+        );
     }
 
     fn wait_off(&mut self) {
-        let mut power = self.power.take().expect("it was switched on");
-        let off = wait_for(SOON, || power.try_wait().expect("wait for the machine"));
+        let mut container = self.container.take().expect("the machine is powered on");
+        let off = wait_for(REACTION_TIMEOUT, || {
+            container.try_wait().expect("wait for the machine")
+        });
         assert!(
             off.is_some_and(|status| status.success()),
-            "{} does not go off: {off:?}",
+            "{} did not power off: {off:?}",
             self.name
         );
     }
 
     fn reboot(&self) {
-        let before = self.first_process();
+        let before = self.init_pid();
         self.run("systemctl reboot");
-        let anew = || self.first_process().filter(|first| Some(*first) != before);
+        let new_init = || self.init_pid().filter(|first| Some(*first) != before);
         assert!(
-            wait_for(SOON, anew).is_some(),
-            "{} does not start anew",
+            wait_for(REACTION_TIMEOUT, new_init).is_some(),
+            "{} did not reboot",
             self.name
         );
         self.wait_up();
     }
 
-    /// systemd, as this machine numbers it.
-    fn first_process(&self) -> Option<i32> {
+    /// Returns the PID of the machine's systemd, as seen by the test process.
+    fn init_pid(&self) -> Option<i32> {
         let (nspawn, _) = self
             .host
             .processes()
@@ -522,12 +548,12 @@ impl Machine {
         only_child(nspawn as u32)
     }
 
-    /// Runs in the machine, by its shell. None: it is off.
+    /// Runs a shell command in the machine. Returns `None` if the machine is off.
     fn try_run(&self, line: &str) -> Option<Output> {
         let mut command = Command::new("nsenter");
         command.args([
             "-t",
-            &self.first_process()?.to_string(),
+            &self.init_pid()?.to_string(),
             "-m",
             "-u",
             "-i",
@@ -557,18 +583,18 @@ impl Machine {
         let output = self
             .try_run(line)
             .unwrap_or_else(|| panic!("{} is off", self.name));
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(
             output.status.success(),
-            "{}: {line}: {}\n{said}{}",
+            "{}: {line}: {}\n{stdout}{}",
             self.name,
             output.status,
             String::from_utf8_lossy(&output.stderr)
         );
-        said
+        stdout
     }
 
-    /// Invites the other machine, and gives the code that a person would carry there.
+    /// Starts an invitation and returns its code.
     fn invite(&self) -> String {
         self.run(": > /run/invite; (understudy invite; echo ended with $?) >> /run/invite 2>&1 &");
         let code = || {
@@ -580,20 +606,25 @@ impl Machine {
                 )
             })
         };
-        wait_for(SOON, code).unwrap_or_else(|| panic!("no code: {}", self.run("cat /run/invite")))
+        wait_for(REACTION_TIMEOUT, code)
+            .unwrap_or_else(|| panic!("no code: {}", self.run("cat /run/invite")))
     }
 
-    /// As a person waits for the prompt: `invite` starts the daemon only after the other machine has joined.
-    fn wait_invitation_over(&self) {
-        let said = || self.run("cat /run/invite");
+    /// Waits for `invite` to exit, as an operator would. It starts the daemon only after the other
+    /// machine has joined.
+    fn wait_for_invite_exit(&self) {
+        let output = || self.run("cat /run/invite");
         assert!(
-            wait_for(SOON, || said().contains("ended with 0").then_some(())).is_some(),
+            wait_for(REACTION_TIMEOUT, || output()
+                .contains("ended with 0")
+                .then_some(()))
+            .is_some(),
             "{}",
-            said()
+            output()
         );
     }
 
-    fn serves_in_sync(&self) -> bool {
+    fn is_in_sync_primary(&self) -> bool {
         let status = self
             .try_run("understudy status --json")
             .filter(|output| output.status.success());
@@ -606,9 +637,9 @@ impl Machine {
             && module["can_fail_over"]["now"] == true
     }
 
-    /// What is wrong leaves these words.
-    fn must_be_in_order(&self) {
-        let bad = "left-over process|destructive|timed out|SIGKILL|is killed";
+    /// Asserts that the journal and the database log show no forced stop or crash recovery.
+    fn assert_clean_logs(&self) {
+        let bad = "left-over process|destructive|systemd\\[[0-9]+\\]: .*timed out|SIGKILL|killing it|killing the remaining";
         let journal = self.run(&format!("journalctl --no-pager | grep -E '{bad}' || :"));
         let database =
             self.run("grep -E 'interrupted|not properly shut down' /var/log/postgresql/*.log || :");
@@ -620,57 +651,57 @@ impl Machine {
     }
 }
 
-/// Writes numbers through the virtual address, one after the other, and notes which were acknowledged.
+/// Inserts consecutive numbers through the virtual IP and records the acknowledged ones.
 struct Client {
-    notes: Arc<Mutex<Notes>>,
+    stats: Arc<Mutex<ClientStats>>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct Notes {
+struct ClientStats {
     acknowledged: Vec<u32>,
     latest: Option<Instant>,
-    /// The longest time without an acknowledgement since it was looked at.
+    /// The longest time without an acknowledgement since the last `take_gap`.
     gap: Duration,
-    broken: u32,
+    disconnects: u32,
 }
 
 impl Client {
     fn start(hub: &Host) -> Client {
-        let (notes, stop, network) = (
+        let (stats, stop, network) = (
             Arc::default(),
             Arc::default(),
-            format!("/proc/{}/ns/net", hub.first_process()),
+            format!("/proc/{}/ns/net", hub.init_pid()),
         );
-        let (noted, stopped): (Arc<Mutex<Notes>>, Arc<AtomicBool>) =
-            (Arc::clone(&notes), Arc::clone(&stop));
+        let (shared_stats, stopped): (Arc<Mutex<ClientStats>>, Arc<AtomicBool>) =
+            (Arc::clone(&stats), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
-            enter(&network).expect("enter the network of a host");
-            write_numbers(&noted, &stopped);
+            enter_namespace(&network).expect("enter the network of a host");
+            write_numbers(&shared_stats, &stopped);
         });
         Client {
-            notes,
+            stats,
             stop,
             thread,
         }
     }
 
-    fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().expect("no panic under this lock")
+    fn stats(&self) -> MutexGuard<'_, ClientStats> {
+        self.stats.lock().expect("the lock is not poisoned")
     }
 
     fn wait_for_more(&self) {
-        let before = self.notes().acknowledged.len();
-        let more = || (self.notes().acknowledged.len() > before + 20).then_some(());
+        let before = self.stats().acknowledged.len();
+        let more = || (self.stats().acknowledged.len() > before + 20).then_some(());
         assert!(
-            wait_for(SOON, more).is_some(),
-            "nobody acknowledges anything"
+            wait_for(REACTION_TIMEOUT, more).is_some(),
+            "no writes are being acknowledged"
         );
     }
 
     fn take_gap(&self) -> Duration {
-        std::mem::take(&mut self.notes().gap)
+        std::mem::take(&mut self.stats().gap)
     }
 
     fn stop(self) -> Vec<u32> {
@@ -678,15 +709,15 @@ impl Client {
         self.thread.join().expect("the client does not panic");
         std::mem::take(
             &mut self
-                .notes
+                .stats
                 .lock()
-                .expect("no panic under this lock")
+                .expect("the lock is not poisoned")
                 .acknowledged,
         )
     }
 }
 
-fn write_numbers(notes: &Mutex<Notes>, stop: &AtomicBool) {
+fn write_numbers(stats: &Mutex<ClientStats>, stop: &AtomicBool) {
     let mut connection = None;
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -694,7 +725,7 @@ fn write_numbers(notes: &Mutex<Notes>, stop: &AtomicBool) {
         }
         let write = |mut database: Database| {
             database
-                .ask(&format!("INSERT INTO numbers VALUES ({number})"))
+                .execute(&format!("INSERT INTO numbers VALUES ({number})"))
                 .map(|()| database)
         };
         let before = connection.is_some();
@@ -703,48 +734,49 @@ fn write_numbers(notes: &Mutex<Notes>, stop: &AtomicBool) {
             .map_or_else(Database::connect, Ok)
             .and_then(write)
             .ok();
-        let (mut notes, now) = (
-            notes.lock().expect("no panic under this lock"),
+        let (mut stats, now) = (
+            stats.lock().expect("the lock is not poisoned"),
             Instant::now(),
         );
         if connection.is_none() {
-            notes.broken += u32::from(before);
-            drop(notes);
+            stats.disconnects += u32::from(before);
+            drop(stats);
             std::thread::sleep(Duration::from_millis(10));
             continue;
         }
-        notes.gap = notes
+        stats.gap = stats
             .gap
-            .max(notes.latest.map_or(Duration::ZERO, |latest| now - latest));
-        notes.latest = Some(now);
-        notes.acknowledged.push(number);
-        drop(notes);
-        // The machines need the processors more.
+            .max(stats.latest.map_or(Duration::ZERO, |latest| now - latest));
+        stats.latest = Some(now);
+        stats.acknowledged.push(number);
+        drop(stats);
+        // Leave CPU time for the machines.
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// As much of PostgreSQL's protocol as it takes: its own clients cannot wait for less than two seconds.
+/// A minimal PostgreSQL client. The standard clients have a minimum connect timeout of two seconds.
 struct Database(TcpStream);
 
 impl Database {
     fn connect() -> io::Result<Database> {
-        let stream = TcpStream::connect_timeout(&SocketAddr::from((ADDRESS, 5432)), CONNECT)?;
-        stream.set_read_timeout(Some(ANSWER))?;
+        let stream =
+            TcpStream::connect_timeout(&SocketAddr::from((ADDRESS, 5432)), CONNECT_TIMEOUT)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut database = Database(stream);
-        let words = b"\0\x03\0\0user\0postgres\0database\0postgres\0\0";
-        database.say(&[], words)?;
+        let startup = b"\0\x03\0\0user\0postgres\0database\0postgres\0\0";
+        database.round_trip(&[], startup)?;
         Ok(database)
     }
 
-    fn ask(&mut self, statement: &str) -> io::Result<()> {
-        self.say(b"Q", format!("{statement}\0").as_bytes())
+    fn execute(&mut self, statement: &str) -> io::Result<()> {
+        self.round_trip(b"Q", format!("{statement}\0").as_bytes())
     }
 
-    /// Says something, and listens until it may say more.
-    fn say(&mut self, kind: &[u8], words: &[u8]) -> io::Result<()> {
-        let length = (words.len() as u32 + 4).to_be_bytes();
-        self.0.write_all(&[kind, &length, words].concat())?;
+    /// Sends one message and reads responses until ReadyForQuery.
+    fn round_trip(&mut self, kind: &[u8], body: &[u8]) -> io::Result<()> {
+        let length = (body.len() as u32 + 4).to_be_bytes();
+        self.0.write_all(&[kind, &length, body].concat())?;
         loop {
             let mut head = [0; 5];
             self.0.read_exact(&mut head)?;

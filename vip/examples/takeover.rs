@@ -1,5 +1,7 @@
-//! Measures how soon a client reaches the new node after the takeover of an address alone, with two nodes and a client on
-//! a switch (network namespaces). As root: `cargo run --release -p vip --example takeover [ROUNDS]`.
+//! Measures how quickly a client reaches the new node after a virtual IP has moved.
+//!
+//! Two nodes and a client are connected by a bridge, in network namespaces. Run it as root: `cargo
+//! run --release -p vip --example takeover [ROUNDS]`.
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -7,27 +9,27 @@ mod support;
 use std::io::Write;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
-use support::{Host, Net, run, wanted};
-use vip::manager::Wanted;
+use support::{Host, Net, desired_address, run};
+use vip::manager::DesiredAddress;
 
 const INSIDE: &str = "UNDERSTUDY_TAKEOVER";
 const ROUNDS: usize = 20;
-/// What is aimed at, every time, after the address was added.
-const AIM: Duration = Duration::from_millis(100);
+/// The target time from adding the address to reachability, which every round must meet.
+const TARGET: Duration = Duration::from_millis(100);
 
-/// What became of the node that had the address.
+/// The state of the node that previously held the address.
 #[derive(Clone, Copy, Debug)]
-enum Before {
-    /// It gave it up.
+enum OldNodeState {
+    /// It released the address.
     Released,
-    /// Its cable was pulled.
+    /// Its link is down.
     Unplugged,
-    /// Its daemon died; its kernel has the address and answers.
-    Answering,
+    /// Its daemon has died, but its kernel still has the address and responds.
+    Responding,
 }
 
 #[derive(Default)]
-struct Figures {
+struct Timings {
     acquire: Vec<Duration>,
     reach: Vec<Duration>,
 }
@@ -46,10 +48,10 @@ fn main() -> ExitCode {
     match status {
         Ok(status) if status.success() => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
-        Err(why) => {
+        Err(err) => {
             let _ = writeln!(
                 std::io::stderr(),
-                "cannot start `unshare`: {why}; install util-linux"
+                "cannot start `unshare`: {err}; install util-linux"
             );
             ExitCode::FAILURE
         }
@@ -62,32 +64,39 @@ fn measure() -> ExitCode {
         .map_or(Some(ROUNDS), |count| count.parse().ok())
         .filter(|rounds| *rounds > 0);
     let Some(rounds) = rounds else {
-        let _ = writeln!(std::io::stderr(), "the number of rounds is expected");
+        let _ = writeln!(std::io::stderr(), "expected the number of rounds");
         return ExitCode::from(2);
     };
     let net = Net::new(2);
-    let _answering: Vec<_> = net.nodes.iter().map(Host::answer).collect();
+    let _answering: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
     let mut out = std::io::stdout().lock();
     let mut missed = false;
     let _ = writeln!(
         out,
-        "milliseconds: median, largest of {rounds}; aim: reached within {} of acquire's return, every time",
-        AIM.as_millis()
+        "milliseconds: median and maximum of {rounds} rounds; target: always reachable within {} ms after acquire returns",
+        TARGET.as_millis()
     );
-    for before in [Before::Released, Before::Unplugged, Before::Answering] {
-        for address in [wanted("10.0.0.100/24"), wanted("fd00::64/64")] {
-            let mut figures = Figures::default();
+    for old_state in [
+        OldNodeState::Released,
+        OldNodeState::Unplugged,
+        OldNodeState::Responding,
+    ] {
+        for address in [
+            desired_address("10.0.0.100/24"),
+            desired_address("fd00::64/64"),
+        ] {
+            let mut timings = Timings::default();
             for round in 0..rounds {
-                takeover(&net, before, &address, round % 2, &mut figures);
+                takeover(&net, old_state, &address, round % 2, &mut timings);
             }
-            missed |= figures.reach.iter().any(|reach| *reach > AIM);
+            missed |= timings.reach.iter().any(|reach| *reach > TARGET);
             let _ = writeln!(
                 out,
                 "{:<10} {:<14} acquire {}   then reached after {}",
-                format!("{before:?}").to_lowercase(),
+                format!("{old_state:?}").to_lowercase(),
                 address.to_string(),
-                summary(figures.acquire),
-                summary(figures.reach)
+                summary(timings.acquire),
+                summary(timings.reach)
             );
         }
     }
@@ -98,40 +107,52 @@ fn measure() -> ExitCode {
     }
 }
 
-fn takeover(net: &Net, before: Before, address: &Wanted, from: usize, figures: &mut Figures) {
+fn takeover(
+    net: &Net,
+    old_state: OldNodeState,
+    address: &DesiredAddress,
+    from: usize,
+    timings: &mut Timings,
+) {
     let (old, new) = (&net.nodes[from], &net.nodes[1 - from]);
     let ip = address.ip.to_string();
-    let holder = old.manager();
+    let holder = old.start_manager();
     holder
         .manager
         .acquire("pg", std::slice::from_ref(address))
-        .expect("the first node takes it");
-    net.client.reaches(&ip, &old.name, Instant::now());
-    match before {
-        Before::Released => holder.manager.release("pg").expect("it is given up"),
-        Before::Unplugged => drop(run(&["ip", "link", "set", &old.name, "down"])),
-        Before::Answering => {}
+        .expect("the first node acquires the address");
+    net.client.wait_reachable(&ip, &old.name, Instant::now());
+    match old_state {
+        OldNodeState::Released => holder
+            .manager
+            .release("pg")
+            .expect("the address is released"),
+        OldNodeState::Unplugged => drop(run(&["ip", "link", "set", &old.name, "down"])),
+        OldNodeState::Responding => {}
     }
     drop(holder);
-    let taker = new.manager();
-    let begun = Instant::now();
+    let taker = new.start_manager();
+    let started = Instant::now();
     taker
         .manager
         .acquire("pg", std::slice::from_ref(address))
-        .expect("the second node takes it");
+        .expect("the second node acquires the address");
     let added = Instant::now();
-    figures.acquire.push(added - begun);
-    figures
+    timings.acquire.push(added - started);
+    timings
         .reach
-        .push(net.client.reaches(&ip, &new.name, added));
-    taker.manager.release("pg").expect("it is given up");
-    if !matches!(before, Before::Released) {
-        let nothing = old.ip(&format!("address del {address} dev eth0"));
-        debug_assert!(nothing.is_empty());
+        .push(net.client.wait_reachable(&ip, &new.name, added));
+    taker
+        .manager
+        .release("pg")
+        .expect("the address is released");
+    if !matches!(old_state, OldNodeState::Released) {
+        let output = old.ip(&format!("address del {address} dev eth0"));
+        debug_assert!(output.is_empty());
     }
-    if matches!(before, Before::Unplugged) {
+    if matches!(old_state, OldNodeState::Unplugged) {
         run(&["ip", "link", "set", &old.name, "up"]);
-        support::until("the port works", || {
+        support::wait_until("the bridge port is forwarding", || {
             run(&["ip", "-d", "link", "show", &old.name]).contains("state forwarding")
         });
     }

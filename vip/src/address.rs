@@ -1,7 +1,8 @@
-//! Addresses of interfaces, through rtnetlink. Adding one that is there and removing one that is not are
-//! no errors: who asks wants a state, and after a crash may not know the present one.
+//! Adds and removes interface addresses through rtnetlink.
+//!
+//! Both operations are idempotent, because a caller may not know the current state after a crash.
 
-use crate::interface::{AddressError, Assigned, Netlink, Snapshot, in_network, is};
+use crate::interface::{AddressError, AssignedAddress, Netlink, Snapshot, in_network, is_errno};
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
@@ -15,26 +16,30 @@ use std::time::{Duration, Instant};
 /// An address on an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// The address.
+    /// The IP address.
     pub ip: IpAddr,
-    /// Length of its network's prefix.
+    /// The prefix length of its network.
     pub prefix: u8,
-    /// Name of the interface.
+    /// The name of the interface.
     pub interface: String,
 }
 
 impl Address {
-    /// Puts it on its interface. An IPv6 address can be used at once: duplicate detection takes longer than
-    /// a takeover may, and fails while the kernel of a dead node still answers. This node does not choose it for
-    /// connections of its own, which would break when the address moves. The kernel announces nothing: see
-    /// [`crate::announce`].
+    /// Adds the address to its interface.
+    ///
+    /// An IPv6 address skips duplicate address detection, which takes too long for a failover and
+    /// fails while the kernel of a failed node still responds. It is also marked as deprecated, so
+    /// that this node does not use it as the source of outgoing connections, which would break when
+    /// the address moves.
+    ///
+    /// The kernel does not announce the address; see [`crate::announce`].
     pub async fn add(&self) -> Result<(), AddressError> {
         let netlink = Netlink::open()?;
         let index = netlink.index(&self.interface).await?;
         self.add_to(&netlink, index).await
     }
 
-    /// Takes it off its interface.
+    /// Removes the address from its interface.
     pub async fn remove(&self) -> Result<(), AddressError> {
         let netlink = Netlink::open()?;
         let index = netlink.index(&self.interface).await?;
@@ -47,41 +52,44 @@ impl Address {
             let message = request.message_mut();
             message.header.flags.insert(AddressHeaderFlags::Nodad);
             let mut lifetime = CacheInfo::default();
-            lifetime.ifa_preferred = 0; // never chosen as the source of a connection that names none
-            lifetime.ifa_valid = FOR_EVER;
+            lifetime.ifa_preferred = 0; // never chosen as a default source address
+            lifetime.ifa_valid = INFINITE_LIFETIME;
             message
                 .attributes
                 .push(AddressAttribute::CacheInfo(lifetime));
         }
-        unless(Errno::EXIST, request.execute().await)?;
-        self.usable(netlink).await;
+        ignore_errno(Errno::EXIST, request.execute().await)?;
+        self.wait_for_local_route(netlink).await;
         Ok(())
     }
 
-    /// The kernel makes an IPv6 address known to its routes a little later, and drops what arrives before: a connection
-    /// that begins then waits a second for its second attempt. So nobody is called before.
-    async fn usable(&self, netlink: &Netlink) {
+    /// Waits until the local route of an IPv6 address exists.
+    ///
+    /// The kernel adds it asynchronously and drops earlier packets, which would delay a new
+    /// connection by a one-second SYN retransmission. The address must therefore not be announced
+    /// sooner.
+    async fn wait_for_local_route(&self, netlink: &Netlink) {
         let IpAddr::V6(ip) = self.ip else { return };
-        let deadline = Instant::now() + USABLE_BOUND;
+        let deadline = Instant::now() + LOCAL_ROUTE_TIMEOUT;
         while Instant::now() < deadline {
-            let question = RouteMessageBuilder::<Ipv6Addr>::new()
+            let request = RouteMessageBuilder::<Ipv6Addr>::new()
                 .destination_prefix(ip, 128)
                 .build();
-            let answer = std::pin::pin!(netlink.handle.route().get(question).execute())
+            let response = std::pin::pin!(netlink.handle.route().get(request).execute())
                 .try_next()
                 .await;
-            if matches!(answer, Ok(Some(route)) if route.header.kind == RouteType::Local) {
+            if matches!(response, Ok(Some(route)) if route.header.kind == RouteType::Local) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tracing::warn!(
             interface = self.interface,
-            "{ip} is not in the routes after {USABLE_BOUND:?}"
+            "no local route for {ip} after {LOCAL_ROUTE_TIMEOUT:?}"
         );
     }
 
-    /// Other addresses of the interface stay, also those that the kernel would take along.
+    /// Removes the address and restores any secondary addresses that the kernel removes with it.
     pub(crate) async fn remove_from(
         &self,
         netlink: &Netlink,
@@ -89,39 +97,45 @@ impl Address {
     ) -> Result<(), AddressError> {
         let before = netlink.snapshot().await?;
         let message = self.message(index);
-        unless(
+        ignore_errno(
             Errno::ADDRNOTAVAIL,
             netlink.handle.address().del(message).execute().await,
         )?;
-        for lost in self.in_tow(&before, index) {
-            put_back(netlink, lost).await?;
+        for lost in self.dependent_secondaries(&before, index) {
+            restore_address(netlink, lost).await?;
         }
         Ok(())
     }
 
-    /// What goes with this address: removing the first IPv4 address of a network removes the others of that network
-    /// (unless `promote_secondaries` is set). This one becomes the first when the server's own was taken off and
-    /// put back.
-    fn in_tow<'a>(&self, before: &'a Snapshot, index: u32) -> Vec<&'a Assigned> {
-        let here = |other: &&Assigned| other.index == index && other.ip.is_ipv4();
-        let first = before
+    /// Returns the addresses that the kernel removes together with this one.
+    ///
+    /// Removing the primary IPv4 address of a subnet also removes its secondaries, unless
+    /// `promote_secondaries` is set. A virtual address becomes the primary one if the host's own
+    /// address is removed and added again.
+    fn dependent_secondaries<'a>(
+        &self,
+        before: &'a Snapshot,
+        index: u32,
+    ) -> Vec<&'a AssignedAddress> {
+        let on_interface = |other: &&AssignedAddress| other.index == index && other.ip.is_ipv4();
+        let is_primary = before
             .addresses
             .iter()
-            .filter(here)
+            .filter(on_interface)
             .any(|other| other.ip == self.ip && !other.secondary);
-        let same = |other: &&Assigned| {
+        let in_same_subnet = |other: &&AssignedAddress| {
             other.ip != self.ip
                 && other.prefix == self.prefix
                 && in_network(self.ip, other.ip, other.prefix)
         };
-        if !first {
+        if !is_primary {
             return Vec::new();
         }
         before
             .addresses
             .iter()
-            .filter(here)
-            .filter(same)
+            .filter(on_interface)
+            .filter(in_same_subnet)
             .filter(|other| other.secondary)
             .collect()
     }
@@ -140,14 +154,15 @@ impl Address {
     }
 }
 
-/// The kernel's word for a lifetime without an end.
-const FOR_EVER: u32 = u32::MAX;
+/// The kernel's value for an infinite address lifetime.
+const INFINITE_LIFETIME: u32 = u32::MAX;
 
-/// It takes a few milliseconds, more on a busy machine. Afterwards we go on all the same.
-const USABLE_BOUND: Duration = Duration::from_millis(50);
+/// How long to wait for the local route before continuing without it. It normally appears within a
+/// few milliseconds.
+const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Nothing happens when the kernel has kept it.
-async fn put_back(netlink: &Netlink, lost: &Assigned) -> Result<(), AddressError> {
+/// Adds `lost` again. Does nothing if the kernel kept it.
+async fn restore_address(netlink: &Netlink, lost: &AssignedAddress) -> Result<(), AddressError> {
     let mut request = netlink
         .handle
         .address()
@@ -157,12 +172,15 @@ async fn put_back(netlink: &Netlink, lost: &Assigned) -> Result<(), AddressError
         attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
         attributes.push(AddressAttribute::Broadcast(broadcast));
     }
-    unless(Errno::EXIST, request.execute().await)
+    ignore_errno(Errno::EXIST, request.execute().await)
 }
 
-fn unless(harmless: Errno, outcome: Result<(), rtnetlink::Error>) -> Result<(), AddressError> {
+fn ignore_errno(
+    harmless: Errno,
+    outcome: Result<(), rtnetlink::Error>,
+) -> Result<(), AddressError> {
     match outcome {
-        Err(why) if is(&why, harmless) => Ok(()),
+        Err(err) if is_errno(&err, harmless) => Ok(()),
         other => Ok(other?),
     }
 }
@@ -176,7 +194,7 @@ mod tests {
 
     const INSIDE: &str = "UNDERSTUDY_TEST_ADDRESS";
 
-    /// The test again, in a process with a network of its own.
+    /// Re-executes itself in a new network namespace.
     #[test]
     fn addresses_come_and_go() {
         testbed::require_root();
@@ -185,15 +203,16 @@ mod tests {
                 .enable_all()
                 .build()
                 .unwrap();
-            return runtime.block_on(inside());
+            return runtime.block_on(run_in_namespace());
         }
         let this = std::env::current_exe().unwrap();
-        let mut own = Command::new("unshare");
-        own.arg("--net")
+        let mut command = Command::new("unshare");
+        command
+            .arg("--net")
             .arg(this)
             .args(["--exact", "address::tests::addresses_come_and_go"])
             .env(INSIDE, "1");
-        let output = own.output().unwrap();
+        let output = command.output().unwrap();
         assert!(
             output.status.success(),
             "{}{}",
@@ -202,9 +221,9 @@ mod tests {
         );
     }
 
-    async fn inside() {
+    async fn run_in_namespace() {
         let netlink = Netlink::open().unwrap();
-        cable(&netlink).await;
+        create_veth_pair(&netlink).await;
         for (ip, prefix) in [("10.0.0.100", 24), ("fd00::64", 64)] {
             let address = Address {
                 ip: ip.parse().unwrap(),
@@ -213,26 +232,28 @@ mod tests {
             };
             address.add().await.unwrap();
             address.add().await.unwrap();
-            let found = present(&netlink, address.ip).await.expect("it was added");
+            let found = find_address(&netlink, address.ip)
+                .await
+                .expect("the address was added");
             assert_eq!(found.header.prefix_len, prefix);
             assert!(
                 !found.header.flags.contains(AddressHeaderFlags::Tentative),
-                "{ip} cannot be used yet"
+                "{ip} is still tentative"
             );
             assert_eq!(
                 found.header.flags.contains(AddressHeaderFlags::Deprecated),
-                found_v6(address.ip),
-                "the source of our own connections"
+                is_ipv6(address.ip),
+                "only IPv6 addresses must be deprecated"
             );
             address.remove().await.unwrap();
             address.remove().await.unwrap();
             assert!(
-                present(&netlink, address.ip).await.is_none(),
-                "{ip} is still there"
+                find_address(&netlink, address.ip).await.is_none(),
+                "{ip} was not removed"
             );
         }
-        control(&netlink).await;
-        neighbours_stay(&netlink).await;
+        check_dad_control(&netlink).await;
+        check_secondaries_survive(&netlink).await;
         let nowhere = Address {
             ip: "10.0.0.100".parse().unwrap(),
             prefix: 24,
@@ -243,8 +264,8 @@ mod tests {
         );
     }
 
-    /// Without `nodad` the kernel would be asking around first, so its absence was worth looking for.
-    async fn control(netlink: &Netlink) {
+    /// Control: without `nodad` the address is tentative, so the check for that flag is meaningful.
+    async fn check_dad_control(netlink: &Netlink) {
         let ip: IpAddr = "fd00::65".parse().unwrap();
         let index = netlink.index("v0").await.unwrap();
         netlink
@@ -255,7 +276,7 @@ mod tests {
             .await
             .unwrap();
         assert!(
-            present(netlink, ip)
+            find_address(netlink, ip)
                 .await
                 .unwrap()
                 .header
@@ -264,47 +285,48 @@ mod tests {
         );
     }
 
-    fn found_v6(ip: IpAddr) -> bool {
+    fn is_ipv6(ip: IpAddr) -> bool {
         ip.is_ipv6()
     }
 
-    /// The server's own address, which came after ours, is not taken along; the control shows that it would be.
-    async fn neighbours_stay(netlink: &Netlink) {
-        let ours = Address {
+    /// Checks that removing the virtual address keeps the host's address, which was added later. A
+    /// control first shows that the kernel would remove it.
+    async fn check_secondaries_survive(netlink: &Netlink) {
+        let virtual_ip = Address {
             ip: "10.0.0.100".parse().unwrap(),
             prefix: 24,
             interface: "v0".into(),
         };
-        let own = Address {
+        let host_address = Address {
             ip: "10.0.0.1".parse().unwrap(),
-            ..ours.clone()
+            ..virtual_ip.clone()
         };
         let index = netlink.index("v0").await.unwrap();
         std::fs::write("/proc/sys/net/ipv4/conf/v0/promote_secondaries", "0").unwrap();
-        ours.add().await.unwrap();
-        own.add().await.unwrap();
+        virtual_ip.add().await.unwrap();
+        host_address.add().await.unwrap();
         netlink
             .handle
             .address()
-            .del(ours.message(index))
+            .del(virtual_ip.message(index))
             .execute()
             .await
             .unwrap();
         assert!(
-            present(netlink, own.ip).await.is_none(),
-            "the kernel keeps it anyway: this shows nothing"
+            find_address(netlink, host_address.ip).await.is_none(),
+            "the kernel kept the secondary address, so this test proves nothing"
         );
-        ours.add().await.unwrap();
-        own.add().await.unwrap();
-        ours.remove().await.unwrap();
+        virtual_ip.add().await.unwrap();
+        host_address.add().await.unwrap();
+        virtual_ip.remove().await.unwrap();
         assert!(
-            present(netlink, own.ip).await.is_some(),
-            "the server's own address is gone"
+            find_address(netlink, host_address.ip).await.is_some(),
+            "the host's own address was removed"
         );
-        assert!(present(netlink, ours.ip).await.is_none());
+        assert!(find_address(netlink, virtual_ip.ip).await.is_none());
     }
 
-    async fn cable(netlink: &Netlink) {
+    async fn create_veth_pair(netlink: &Netlink) {
         netlink
             .handle
             .link()
@@ -333,7 +355,7 @@ mod tests {
         );
     }
 
-    async fn present(netlink: &Netlink, ip: IpAddr) -> Option<AddressMessage> {
+    async fn find_address(netlink: &Netlink, ip: IpAddr) -> Option<AddressMessage> {
         std::pin::pin!(
             netlink
                 .handle

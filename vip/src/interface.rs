@@ -1,4 +1,5 @@
-//! Interfaces of this node, their state and addresses, and which of them an address belongs to.
+//! Lists this node's network interfaces and addresses, and selects the interface for a virtual
+//! address.
 
 use futures_util::TryStreamExt;
 use pnet_base::MacAddr;
@@ -11,36 +12,38 @@ use rustix::io::Errno;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// An interface as it was when it was looked at.
+/// The state of an interface at the time of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
     pub name: String,
-    /// The kernel's number for it; another one after it was removed and made again.
+    /// The kernel's interface index. It changes if the interface is removed and recreated.
     pub index: u32,
-    /// Its Ethernet address. None: nothing is announced there (loopback, tunnels).
+    /// The Ethernet address. `None` for interfaces on which nothing is announced (loopback,
+    /// tunnels).
     pub mac: Option<MacAddr>,
-    /// It was switched on.
+    /// True if the interface is administratively up.
     pub up: bool,
-    /// Something is at the other end of the cable.
+    /// True if the link has a carrier.
     pub carrier: bool,
-    /// It leads to this node only.
+    /// True for a loopback interface.
     pub loopback: bool,
 }
 
-/// An address of an interface.
+/// An address that is assigned to an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Assigned {
-    /// The address.
+pub struct AssignedAddress {
+    /// The IP address.
     pub ip: IpAddr,
-    /// Length of its network's prefix.
+    /// The prefix length of its network.
     pub prefix: u8,
-    /// Number of its interface.
+    /// The index of its interface.
     pub index: u32,
-    /// IPv4: it goes with the first address of its network, unless the kernel is told otherwise.
+    /// True for a secondary IPv4 address. The kernel removes it together with the primary address
+    /// of its network, unless `promote_secondaries` is set.
     pub secondary: bool,
-    /// False while duplicate detection runs, or has failed.
+    /// False while duplicate address detection is running, or if it has failed.
     pub usable: bool,
-    /// IPv4: the broadcast address.
+    /// The broadcast address (IPv4 only).
     pub broadcast: Option<Ipv4Addr>,
 }
 
@@ -48,66 +51,68 @@ pub struct Assigned {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
     pub interfaces: Vec<Interface>,
-    pub addresses: Vec<Assigned>,
+    pub addresses: Vec<AssignedAddress>,
 }
 
-/// Why no interface could be chosen.
+/// The reason why no interface could be selected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FindError {
-    /// Nothing is in the address's network.
+    /// No interface is in the address's network.
     #[error(
-        "no interface of this node has an address in its network: give one an address there, or name the interface"
+        "no interface of this node has an address in that network; assign one, or specify the interface"
     )]
-    None,
-    /// What is in the network is off.
-    #[error("{0}, which has an address in its network, is down: set it up")]
+    NoMatch,
+    /// The only matching interfaces are down.
+    #[error("the matching interface {0} is down; bring it up")]
     Down(String),
-    /// The choice is not ours.
-    #[error("{} all have addresses in its network: name the interface", .0.join(", "))]
-    Several(Vec<String>),
-    /// The named one is not there.
-    #[error("there is no interface {name}: this node has {}", .have.join(", "))]
+    /// Several interfaces match equally well.
+    #[error("several interfaces have addresses in that network ({}); specify the interface", .0.join(", "))]
+    Ambiguous(Vec<String>),
+    /// The specified interface does not exist.
+    #[error("interface {name} does not exist; this node has {}", .available.join(", "))]
     Unknown {
-        /// What was asked for.
+        /// The requested name.
         name: String,
-        /// What there is.
-        have: Vec<String>,
+        /// The names of the existing interfaces.
+        available: Vec<String>,
     },
-    /// The named one is off.
-    #[error("interface {0} is down: set it up")]
+    /// The specified interface is down.
+    #[error("interface {0} is down; bring it up")]
     NamedDown(String),
 }
 
 impl Snapshot {
-    /// The interface called `name`.
-    pub fn named(&self, name: &str) -> Option<&Interface> {
+    /// Returns the interface called `name`.
+    pub fn interface_by_name(&self, name: &str) -> Option<&Interface> {
         self.interfaces
             .iter()
             .find(|interface| interface.name == name)
     }
 
-    /// Whether `ip` is on the interface `index`.
-    pub fn has(&self, ip: IpAddr, index: u32) -> bool {
+    /// Returns true if `ip` is assigned to the interface with this index.
+    pub fn has_address(&self, ip: IpAddr, index: u32) -> bool {
         self.addresses
             .iter()
             .any(|address| address.ip == ip && address.index == index)
     }
 
-    /// Where `ip` goes: the interface `named`, else the one that has an address in the same network. Addresses in
-    /// `ignored` do not count (other virtual ones, which may be anywhere).
+    /// Selects the interface for `ip`: the one named `interface_name`, or else the one that has an
+    /// address in the same network. Addresses in `ignored` are not considered; they are other
+    /// virtual addresses, which may be on any interface.
     pub fn find(
         &self,
         ip: IpAddr,
-        named: Option<&str>,
+        interface_name: Option<&str>,
         ignored: &[IpAddr],
     ) -> Result<&Interface, FindError> {
-        match named {
+        match interface_name {
             Some(name) => self.find_named(name),
             None => self.find_by_network(ip, ignored),
         }
     }
 
-    /// A link-local address of the interface, to ask neighbours from.
+    /// Returns a link-local address of the interface, for use as the source of neighbour
+    /// solicitations.
     pub fn link_local(&self, index: u32) -> Option<Ipv6Addr> {
         self.addresses
             .iter()
@@ -118,8 +123,9 @@ impl Snapshot {
             })
     }
 
-    /// Every Ethernet address of this node: whoever answers from one of these is no stranger. (Linux answers
-    /// ARP for all its addresses on every interface of a network.)
+    /// Returns all Ethernet addresses of this node. A reply from one of them is not an address
+    /// conflict, because Linux responds to ARP for all its addresses on every interface in a
+    /// network.
     pub fn macs(&self) -> Vec<MacAddr> {
         self.interfaces
             .iter()
@@ -128,24 +134,24 @@ impl Snapshot {
     }
 
     fn find_named(&self, name: &str) -> Result<&Interface, FindError> {
-        match self.named(name) {
+        match self.interface_by_name(name) {
             Some(interface) if interface.up => Ok(interface),
             Some(_) => Err(FindError::NamedDown(name.to_owned())),
             None => {
-                let have = self
+                let available = self
                     .interfaces
                     .iter()
                     .map(|interface| interface.name.clone())
                     .collect();
                 Err(FindError::Unknown {
                     name: name.to_owned(),
-                    have,
+                    available,
                 })
             }
         }
     }
 
-    /// As routes are chosen: the longest prefix wins.
+    /// Selects the interface by longest prefix match, as in routing.
     fn find_by_network(&self, ip: IpAddr, ignored: &[IpAddr]) -> Result<&Interface, FindError> {
         let mut best: Vec<&Interface> = Vec::new();
         let mut longest = 0;
@@ -175,16 +181,19 @@ impl Snapshot {
                 longest = address.prefix;
                 best.clear();
             }
-            if address.prefix == longest && !best.iter().any(|known| known.index == interface.index)
+            if address.prefix == longest
+                && !best
+                    .iter()
+                    .any(|candidate| candidate.index == interface.index)
             {
                 best.push(interface);
             }
         }
         match (best.as_slice(), down) {
-            ([one], _) => Ok(one),
+            ([only], _) => Ok(only),
             ([], Some(name)) => Err(FindError::Down(name)),
-            ([], None) => Err(FindError::None),
-            (several, _) => Err(FindError::Several(
+            ([], None) => Err(FindError::NoMatch),
+            (several, _) => Err(FindError::Ambiguous(
                 several
                     .iter()
                     .map(|interface| interface.name.clone())
@@ -194,7 +203,8 @@ impl Snapshot {
     }
 }
 
-/// Whether `ip` lies in the network of `other`. A prefix of 0 or of all bits is no network.
+/// Returns true if `ip` is in the network `other`/`prefix`. A zero or full-length prefix does not
+/// count as a network.
 pub fn in_network(ip: IpAddr, other: IpAddr, prefix: u8) -> bool {
     match (ip, other) {
         (IpAddr::V4(a), IpAddr::V4(b)) => {
@@ -207,31 +217,31 @@ pub fn in_network(ip: IpAddr, other: IpAddr, prefix: u8) -> bool {
     }
 }
 
-// The kernel's routing socket.
+// Access to the kernel through rtnetlink.
 
-/// What failed.
+/// An error from an rtnetlink operation.
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
-    /// The kernel's routing socket.
-    #[error("no routing socket: {0}")]
+    /// The rtnetlink socket could not be opened.
+    #[error("failed to open the rtnetlink socket: {0}")]
     Socket(#[from] io::Error),
-    /// There is no such interface.
-    #[error("there is no interface {0}")]
+    /// The interface does not exist.
+    #[error("interface {0} does not exist")]
     NoInterface(String),
-    /// The kernel refused.
-    #[error("the kernel refused: {0}")]
+    /// The kernel rejected the request.
+    #[error("the kernel rejected the request: {0}")]
     Kernel(#[from] rtnetlink::Error),
 }
 
-/// Reads the present state from the kernel. Needs a tokio runtime.
+/// Reads the current interfaces and addresses from the kernel. Requires a tokio runtime.
 pub async fn snapshot() -> Result<Snapshot, AddressError> {
     Netlink::open()?.snapshot().await
 }
 
-/// A routing socket, served by a task while this lives.
+/// An rtnetlink socket. A background task serves it until this value is dropped.
 pub(crate) struct Netlink {
     pub(crate) handle: Handle,
-    serving: tokio::task::JoinHandle<()>,
+    connection_task: tokio::task::JoinHandle<()>,
 }
 
 impl Netlink {
@@ -239,7 +249,7 @@ impl Netlink {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         Ok(Netlink {
             handle,
-            serving: tokio::spawn(connection),
+            connection_task: tokio::spawn(connection),
         })
     }
 
@@ -248,14 +258,14 @@ impl Netlink {
         match found.try_next().await {
             Ok(Some(link)) => Ok(link.header.index),
             Ok(None) => Err(AddressError::NoInterface(interface.to_owned())),
-            Err(why) if is(&why, Errno::NODEV) => {
+            Err(err) if is_errno(&err, Errno::NODEV) => {
                 Err(AddressError::NoInterface(interface.to_owned()))
             }
-            Err(why) => Err(why.into()),
+            Err(err) => Err(err.into()),
         }
     }
 
-    /// All interfaces and all their addresses, as they are now.
+    /// Reads all interfaces and their addresses.
     pub(crate) async fn snapshot(&self) -> Result<Snapshot, AddressError> {
         let mut interfaces = Vec::new();
         let mut links = std::pin::pin!(self.handle.link().get().execute());
@@ -276,13 +286,13 @@ impl Netlink {
 
 impl Drop for Netlink {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.connection_task.abort();
     }
 }
 
-/// Whether the kernel answered with `errno`.
-pub(crate) fn is(error: &rtnetlink::Error, errno: Errno) -> bool {
-    matches!(error, rtnetlink::Error::NetlinkError(why) if why.to_io().raw_os_error() == Some(errno.raw_os_error()))
+/// Returns true if `error` is a kernel response with this `errno`.
+pub(crate) fn is_errno(error: &rtnetlink::Error, errno: Errno) -> bool {
+    matches!(error, rtnetlink::Error::NetlinkError(err) if err.to_io().raw_os_error() == Some(errno.raw_os_error()))
 }
 
 fn interface(link: &LinkMessage) -> Option<Interface> {
@@ -315,7 +325,7 @@ fn interface(link: &LinkMessage) -> Option<Interface> {
     })
 }
 
-fn assigned(message: &AddressMessage) -> Option<Assigned> {
+fn assigned(message: &AddressMessage) -> Option<AssignedAddress> {
     let (mut address, mut local, mut broadcast, mut flags) =
         (None, None, None, AddressFlags::empty());
     for attribute in &message.attributes {
@@ -323,12 +333,12 @@ fn assigned(message: &AddressMessage) -> Option<Assigned> {
             AddressAttribute::Address(ip) => address = Some(*ip),
             AddressAttribute::Local(ip) => local = Some(*ip),
             AddressAttribute::Broadcast(ip) => broadcast = Some(*ip),
-            AddressAttribute::Flags(all) => flags = *all,
+            AddressAttribute::Flags(value) => flags = *value,
             _ => {}
         }
     }
-    Some(Assigned {
-        // On a point-to-point link `Address` is the other end's.
+    Some(AssignedAddress {
+        // On a point-to-point link, `Address` is the peer's address.
         ip: local.or(address)?,
         prefix: message.header.prefix_len,
         index: message.header.index,
@@ -358,8 +368,8 @@ mod tests {
         }
     }
 
-    fn assigned(text: &str, prefix: u8, index: u32) -> Assigned {
-        Assigned {
+    fn assigned(text: &str, prefix: u8, index: u32) -> AssignedAddress {
+        AssignedAddress {
             ip: ip(text),
             prefix,
             index,
@@ -389,16 +399,19 @@ mod tests {
     }
 
     #[test]
-    fn found_by_network() {
+    fn interface_is_selected_by_network() {
         let node = node();
         assert_eq!(node.find(ip("10.0.0.100"), None, &[]).unwrap().name, "eth0");
         assert_eq!(node.find(ip("10.0.1.100"), None, &[]).unwrap().name, "eth1");
         assert_eq!(node.find(ip("fd00::64"), None, &[]).unwrap().name, "eth0");
-        assert_eq!(node.find(ip("10.5.0.1"), None, &[]), Err(FindError::None));
+        assert_eq!(
+            node.find(ip("10.5.0.1"), None, &[]),
+            Err(FindError::NoMatch)
+        );
         assert_eq!(
             node.find(ip("127.0.0.9"), None, &[]),
-            Err(FindError::None),
-            "loopback leads nowhere"
+            Err(FindError::NoMatch),
+            "the loopback interface must not be selected"
         );
         assert_eq!(
             node.find(ip("10.9.0.100"), None, &[]),
@@ -407,14 +420,14 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_prefix_wins_and_a_tie_is_the_operators() {
+    fn longest_prefix_wins_and_tie_is_an_error() {
         let mut node = node();
         node.addresses.push(assigned("10.0.200.1", 16, 3));
         assert_eq!(node.find(ip("10.0.0.100"), None, &[]).unwrap().name, "eth0");
         node.addresses.push(assigned("10.0.0.7", 24, 3));
         assert_eq!(
             node.find(ip("10.0.0.100"), None, &[]),
-            Err(FindError::Several(vec!["eth0".into(), "eth1".into()]))
+            Err(FindError::Ambiguous(vec!["eth0".into(), "eth1".into()]))
         );
         assert_eq!(
             node.find(ip("10.0.0.100"), Some("eth1"), &[]).unwrap().name,
@@ -425,19 +438,22 @@ mod tests {
                 .unwrap()
                 .name,
             "eth0",
-            "a virtual one shows nothing"
+            "an ignored virtual address must not affect the selection"
         );
     }
 
     #[test]
-    fn an_address_does_not_find_itself() {
+    fn address_does_not_match_itself() {
         let mut node = node();
         node.addresses = vec![assigned("10.0.0.100", 24, 3)];
-        assert_eq!(node.find(ip("10.0.0.100"), None, &[]), Err(FindError::None));
+        assert_eq!(
+            node.find(ip("10.0.0.100"), None, &[]),
+            Err(FindError::NoMatch)
+        );
     }
 
     #[test]
-    fn names() {
+    fn named_interface_must_exist_and_be_up() {
         let node = node();
         assert_eq!(
             node.find(ip("192.0.2.1"), Some("eth0"), &[]).unwrap().index,
@@ -447,25 +463,25 @@ mod tests {
             node.find(ip("192.0.2.1"), Some("eth2"), &[]),
             Err(FindError::NamedDown("eth2".into()))
         );
-        let why = node
+        let err = node
             .find(ip("192.0.2.1"), Some("eth7"), &[])
             .unwrap_err()
             .to_string();
         assert_eq!(
-            why,
-            "there is no interface eth7: this node has lo, eth0, eth1, eth2"
+            err,
+            "interface eth7 does not exist; this node has lo, eth0, eth1, eth2"
         );
     }
 
     #[test]
-    fn networks() {
+    fn in_network_checks_prefix_and_family() {
         assert!(in_network(ip("10.0.0.9"), ip("10.0.0.1"), 24));
         assert!(!in_network(ip("10.0.1.9"), ip("10.0.0.1"), 24));
         assert!(!in_network(ip("10.0.0.1"), ip("10.0.0.1"), 32));
         assert!(!in_network(ip("10.0.0.1"), ip("10.0.0.1"), 0));
         assert!(
             !in_network(ip("10.0.0.1"), ip("10.0.0.1"), 200),
-            "nonsense is no network"
+            "an invalid prefix is not a network"
         );
         assert!(!in_network(ip("fd00::1"), ip("10.0.0.1"), 24));
         assert!(in_network(ip("fd00::ffff:1"), ip("fd00::1"), 64));

@@ -1,6 +1,9 @@
-//! Virtual IP addresses: [`manager::Manager`] is what a daemon uses. Beneath it: the frames that tell a network
-//! where an address is now ([`announce`]), putting addresses on interfaces and taking them away ([`address`]),
-//! and finding interfaces ([`interface`]). A farm shares one address among several servers: [`farm`].
+//! Virtual IP addresses. A daemon uses [`manager::Manager`], which builds on:
+//! - [`announce`]: the frames that inform the network of an address's new location;
+//! - [`address`]: adding addresses to interfaces and removing them;
+//! - [`interface`]: finding interfaces.
+//!
+//! [`farm`] shares one address among several servers.
 
 pub mod address;
 pub mod announce;

@@ -1,5 +1,6 @@
-//! What happens to addresses that are held: rivals, deletion, interfaces that go, a daemon that dies.
-#![allow(clippy::unwrap_used)] // a panic is how a test fails
+//! Tests for addresses that are already held: address conflicts, deletion, disappearing interfaces
+//! and a crashed daemon.
+#![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
 mod support;
 
@@ -7,22 +8,25 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
-use support::{Host, LIMIT, Net, Node, in_own_network, until, wanted};
+use support::{Host, Net, Node, TIMEOUT, desired_address, in_private_network, wait_until};
+use vip::announce::announcement_frames;
 use vip::announce::announcer::{Kind, PacketSocket};
-use vip::announce::frames;
-use vip::manager::{Event, Manager, OnLoss, Reason, VipError, Wanted};
+use vip::manager::{DesiredAddress, Event, LossPolicy, LossReason, Manager, VipError};
 
 const V4: &str = "10.0.0.100";
 const V6: &str = "fd00::64";
 
-fn both() -> Vec<Wanted> {
-    vec![wanted("10.0.0.100/24"), wanted("fd00::64/64")]
+fn both_addresses() -> Vec<DesiredAddress> {
+    vec![
+        desired_address("10.0.0.100/24"),
+        desired_address("fd00::64/64"),
+    ]
 }
 
-fn rival(node: &mut Node, ip: &str, from: &Host) -> bool {
+fn expect_conflict(node: &mut Node, ip: &str, from: &Host) -> bool {
     let (ip, from): (IpAddr, _) = (ip.parse().unwrap(), from.mac());
-    node.event(|event| match event {
-        Event::RivalSeen {
+    node.wait_event(|event| match event {
+        Event::ConflictDetected {
             ip: seen,
             mac,
             held,
@@ -36,43 +40,48 @@ fn rival(node: &mut Node, ip: &str, from: &Host) -> bool {
     })
 }
 
-fn lost(node: &mut Node, ip: &str, reason: Reason) {
+fn expect_lost(node: &mut Node, ip: &str, reason: LossReason) {
     let ip: IpAddr = ip.parse().unwrap();
-    node.event(|event| {
+    node.wait_event(|event| {
         matches!(event, Event::Lost(held) if held.ip == ip && held.lost == Some(reason))
             .then_some(())
     });
 }
 
-fn restored(node: &mut Node, ip: &str) {
+fn expect_restored(node: &mut Node, ip: &str) {
     let ip: IpAddr = ip.parse().unwrap();
-    node.event(|event| {
+    node.wait_event(|event| {
         matches!(event, Event::Restored(held) if held.ip == ip && held.lost.is_none()).then_some(())
     });
 }
 
-/// The daemon of the other node died, its kernel did not: it answers for the addresses.
+/// The other node's daemon has died, but its kernel still responds for the addresses.
 #[test]
-fn a_rival_before_the_takeover() {
-    in_own_network("a_rival_before_the_takeover", || {
+fn conflict_before_takeover_is_reported() {
+    in_private_network("conflict_before_takeover_is_reported", || {
         for ip in [V4, V6] {
             let net = Net::new(2);
             let [dead, node] = &net.nodes[..] else {
                 unreachable!()
             };
-            let _answering: Vec<_> = net.nodes.iter().map(Host::answer).collect();
-            let one = if ip == V4 {
-                wanted("10.0.0.100/24")
+            let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+            let address = if ip == V4 {
+                desired_address("10.0.0.100/24")
             } else {
-                wanted("fd00::64/64")
+                desired_address("fd00::64/64")
             };
             let nodad = if ip == V4 { "" } else { " nodad" };
-            dead.ip(&format!("address add {one} dev eth0{nodad}"));
-            let mut manager = node.manager();
-            let held = manager.manager.acquire("pg", &[one]).unwrap();
-            assert_eq!(held.len(), 1, "a rival is reported and stops nothing");
-            rival(&mut manager, ip, dead);
-            net.client.reaches(ip, "node2", std::time::Instant::now());
+            dead.ip(&format!("address add {address} dev eth0{nodad}"));
+            let mut manager = node.start_manager();
+            let held = manager.manager.acquire("pg", &[address]).unwrap();
+            assert_eq!(
+                held.len(),
+                1,
+                "a conflict is reported but does not prevent the takeover"
+            );
+            expect_conflict(&mut manager, ip, dead);
+            net.client
+                .wait_reachable(ip, "node2", std::time::Instant::now());
             drop(manager);
             support::run(&["ip", "link", "del", "br0"]);
             for name in ["client", "node1", "node2"] {
@@ -82,59 +91,65 @@ fn a_rival_before_the_takeover() {
     });
 }
 
-/// Somebody claims the address while it is held: told, and answered, also among nonsense.
+/// Another host claims a held address. The conflict is reported and the address is defended, even
+/// if truncated frames arrive too.
 #[test]
-fn a_rival_later() {
-    in_own_network("a_rival_later", || {
+fn conflict_while_held_is_reported_and_defended() {
+    in_private_network("conflict_while_held_is_reported_and_defended", || {
         let net = Net::new(2);
         let [node, other] = &net.nodes[..] else {
             unreachable!()
         };
-        let _answering: Vec<_> = net.nodes.iter().map(Host::answer).collect();
-        let mut manager = node.manager();
-        manager.manager.acquire("pg", &both()).unwrap();
+        let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+        let mut manager = node.start_manager();
+        manager.manager.acquire("pg", &both_addresses()).unwrap();
         let eth0 = other.eth0();
         for (ip, kind) in [(V4, Kind::Arp), (V6, Kind::Neighbor)] {
-            net.client.reaches(ip, "node1", std::time::Instant::now());
+            net.client
+                .wait_reachable(ip, "node1", std::time::Instant::now());
             let socket = other.inside(|| PacketSocket::open(&eth0, kind).unwrap());
-            for frame in frames(ip.parse().unwrap(), eth0.mac.unwrap()) {
+            for frame in announcement_frames(ip.parse().unwrap(), eth0.mac.unwrap()) {
                 for length in 14..frame.len() {
                     let _ = socket.send(&frame[..length]);
                 }
                 socket.send(&frame).unwrap();
             }
-            assert!(rival(&mut manager, ip, other), "it was held");
-            until("the client is told the truth again", || {
+            assert!(
+                expect_conflict(&mut manager, ip, other),
+                "the address was held at the time of the conflict"
+            );
+            wait_until("the client has the correct MAC address again", || {
                 net.client.neighbor(ip) == node.mac().to_string()
             });
-            net.client.reaches(ip, "node1", std::time::Instant::now());
+            net.client
+                .wait_reachable(ip, "node1", std::time::Instant::now());
         }
     });
 }
 
-/// Two nodes that both hold it: each hears the other.
+/// When two nodes hold the same address, each detects the other.
 #[test]
-fn both_claim() {
-    in_own_network("both_claim", || {
+fn two_holders_detect_each_other() {
+    in_private_network("two_holders_detect_each_other", || {
         let net = Net::new(2);
-        let mut managers: Vec<Node> = net.nodes.iter().map(Host::manager).collect();
+        let mut managers: Vec<Node> = net.nodes.iter().map(Host::start_manager).collect();
         for node in &managers {
-            node.manager.acquire("pg", &both()).unwrap();
+            node.manager.acquire("pg", &both_addresses()).unwrap();
         }
         let [first, second] = &mut managers[..] else {
             unreachable!()
         };
-        // In any order: one hears them as they come.
+        // The conflicts may be reported in any order.
         for (node, other) in [(first, &net.nodes[1]), (second, &net.nodes[0])] {
             let mut missing: Vec<IpAddr> = [V4, V6].map(|ip| ip.parse().unwrap()).to_vec();
             let from = other.mac();
-            node.event(|event| match event {
-                Event::RivalSeen { ip, mac, .. } if *mac == from => Some(*ip),
+            node.wait_event(|event| match event {
+                Event::ConflictDetected { ip, mac, .. } if *mac == from => Some(*ip),
                 _ => None,
             });
-            until("each address's rival is told", || {
-                for event in node.told() {
-                    if let Event::RivalSeen { ip, mac, .. } = event
+            wait_until("a conflict is reported for each address", || {
+                for event in node.all_events() {
+                    if let Event::ConflictDetected { ip, mac, .. } = event
                         && *mac == from
                     {
                         missing.retain(|other| other != ip);
@@ -147,145 +162,157 @@ fn both_claim() {
 }
 
 #[test]
-fn a_deleted_address_is_put_back_or_reported() {
-    in_own_network("a_deleted_address_is_put_back_or_reported", || {
+fn deleted_address_is_restored_or_reported() {
+    in_private_network("deleted_address_is_restored_or_reported", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        let mut manager = node.manager();
-        let mut all = both();
-        all.push(Wanted {
-            on_loss: OnLoss::Fail,
-            ..wanted("10.0.0.101/24")
+        let mut manager = node.start_manager();
+        let mut all = both_addresses();
+        all.push(DesiredAddress {
+            on_loss: LossPolicy::Fail,
+            ..desired_address("10.0.0.101/24")
         });
         manager.manager.acquire("pg", &all).unwrap();
         for (address, ip) in [("10.0.0.100/24", V4), ("fd00::64/64", V6)] {
             node.ip(&format!("address del {address} dev eth0"));
-            lost(&mut manager, ip, Reason::Deleted);
-            restored(&mut manager, ip);
-            assert!(node.has(ip));
+            expect_lost(&mut manager, ip, LossReason::Deleted);
+            expect_restored(&mut manager, ip);
+            assert!(node.has_address(ip));
         }
         node.ip("address del 10.0.0.101/24 dev eth0");
-        lost(&mut manager, "10.0.0.101", Reason::Deleted);
-        // Another one goes and comes: the first was looked at as well, and left alone.
+        expect_lost(&mut manager, "10.0.0.101", LossReason::Deleted);
+        // Losing and restoring another address proves that the first was also checked, and was not
+        // restored.
         node.ip("address del 10.0.0.100/24 dev eth0");
-        lost(&mut manager, V4, Reason::Deleted);
-        restored(&mut manager, V4);
-        assert!(!node.has("10.0.0.101"));
-        let held = manager.manager.held().unwrap();
+        expect_lost(&mut manager, V4, LossReason::Deleted);
+        expect_restored(&mut manager, V4);
+        assert!(!node.has_address("10.0.0.101"));
+        let held = manager.manager.held_addresses().unwrap();
         assert_eq!(
             held.iter()
-                .filter(|held| held.lost == Some(Reason::Deleted))
+                .filter(|held| held.lost == Some(LossReason::Deleted))
                 .count(),
             1
         );
         manager.manager.release("pg").unwrap();
-        assert!(!node.has(V4) && !node.has(V6) && !node.record().exists());
+        assert!(!node.has_address(V4) && !node.has_address(V6) && !node.record_path().exists());
     });
 }
 
 #[test]
-fn an_interface_goes_and_comes() {
-    in_own_network("an_interface_goes_and_comes", || {
+fn address_is_restored_when_interface_returns() {
+    in_private_network("address_is_restored_when_interface_returns", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        let _answering = node.answer();
-        let mut manager = node.manager();
+        let _responders = node.start_responder();
+        let mut manager = node.start_manager();
         manager
             .manager
             .acquire(
                 "pg",
                 &[
-                    wanted("10.0.0.100/24"),
-                    Wanted {
-                        on_loss: OnLoss::Fail,
-                        ..wanted("10.0.0.101/24")
+                    desired_address("10.0.0.100/24"),
+                    DesiredAddress {
+                        on_loss: LossPolicy::Fail,
+                        ..desired_address("10.0.0.101/24")
                     },
                 ],
             )
             .unwrap();
         manager
             .manager
-            .acquire("web", &[wanted("fd00::64/64")])
+            .acquire("web", &[desired_address("fd00::64/64")])
             .unwrap();
 
         node.ip("link set eth0 down");
-        lost(&mut manager, V4, Reason::InterfaceDown);
-        lost(&mut manager, "10.0.0.101", Reason::InterfaceDown);
-        lost(&mut manager, V6, Reason::InterfaceDown);
+        expect_lost(&mut manager, V4, LossReason::InterfaceDown);
+        expect_lost(&mut manager, "10.0.0.101", LossReason::InterfaceDown);
+        expect_lost(&mut manager, V6, LossReason::InterfaceDown);
         node.ip("link set eth0 up");
-        restored(&mut manager, V4);
-        restored(&mut manager, V6);
-        net.client.reaches(V6, "node1", std::time::Instant::now());
+        expect_restored(&mut manager, V4);
+        expect_restored(&mut manager, V6);
+        net.client
+            .wait_reachable(V6, "node1", std::time::Instant::now());
 
-        support::run(&["ip", "link", "set", "node1", "down"]); // the switch's port
-        lost(&mut manager, V4, Reason::NoCarrier);
+        support::run(&["ip", "link", "set", "node1", "down"]); // The switch port.
+        expect_lost(&mut manager, V4, LossReason::NoCarrier);
         support::run(&["ip", "link", "set", "node1", "up"]);
-        restored(&mut manager, V4);
-        net.client.reaches(V4, "node1", std::time::Instant::now());
+        expect_restored(&mut manager, V4);
+        net.client
+            .wait_reachable(V4, "node1", std::time::Instant::now());
 
-        node.ip("link set eth0 name other0"); // as good as gone
-        lost(&mut manager, V4, Reason::InterfaceGone);
+        node.ip("link set eth0 name other0"); // Equivalent to removing the interface.
+        expect_lost(&mut manager, V4, LossReason::InterfaceGone);
         node.ip("link set other0 name eth0");
-        restored(&mut manager, V4);
+        expect_restored(&mut manager, V4);
         manager.manager.release("pg").unwrap();
         manager.manager.release("web").unwrap();
-        assert!(!node.has(V4) && !node.has("10.0.0.101") && !node.has(V6));
+        assert!(!node.has_address(V4) && !node.has_address("10.0.0.101") && !node.has_address(V6));
     });
 }
 
-/// An interface that was removed and made again has another number; release does not stumble over one that is gone.
+/// A recreated interface has a different index. Releasing an address also succeeds if its interface
+/// no longer exists.
 #[test]
-fn an_interface_is_made_again() {
-    in_own_network("an_interface_is_made_again", || {
+fn address_is_restored_on_recreated_interface() {
+    in_private_network("address_is_restored_on_recreated_interface", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        let make = || {
+        let create_interface = || {
             node.ip("link add spare type veth peer name spare-end");
             node.ip("link set spare up");
             node.ip("link set spare-end up");
         };
-        make();
-        let mut manager = node.manager();
-        let spare = |text: &str| Wanted {
+        create_interface();
+        let mut manager = node.start_manager();
+        let spare = |text: &str| DesiredAddress {
             interface: Some("spare".into()),
-            ..wanted(text)
+            ..desired_address(text)
         };
         manager
             .manager
             .acquire("pg", &[spare("192.0.2.7/24"), spare("2001:db8::7/64")])
             .unwrap();
         node.ip("link del spare");
-        lost(&mut manager, "192.0.2.7", Reason::InterfaceGone);
-        make();
-        restored(&mut manager, "192.0.2.7");
-        until("IPv6 as well", || node.has("2001:db8::7"));
+        expect_lost(&mut manager, "192.0.2.7", LossReason::InterfaceGone);
+        create_interface();
+        expect_restored(&mut manager, "192.0.2.7");
+        wait_until("the IPv6 address is restored too", || {
+            node.has_address("2001:db8::7")
+        });
         node.ip("link del spare");
         manager.manager.release("pg").unwrap();
-        assert_eq!(manager.manager.held().unwrap(), []);
+        assert_eq!(manager.manager.held_addresses().unwrap(), []);
     });
 }
 
-/// The daemon is killed; the next one removes what it left, and nothing else.
+/// After the daemon is killed, the next one removes its leftover addresses and no others.
 #[test]
-fn a_dead_daemons_addresses() {
+fn addresses_of_dead_daemon_are_removed() {
     const DAEMON: &str = "UNDERSTUDY_TEST_DAEMON";
     if let Some(record) = std::env::var_os(DAEMON) {
         let manager = Manager::new(record.as_ref(), |_| ()).unwrap();
-        manager.acquire("pg", &both()).unwrap();
-        manager.acquire("web", &[wanted("10.0.0.102/32")]).unwrap();
+        manager.acquire("pg", &both_addresses()).unwrap();
+        manager
+            .acquire("web", &[desired_address("10.0.0.102/32")])
+            .unwrap();
         std::io::stderr().write_all(b"#").unwrap();
-        std::thread::sleep(LIMIT);
+        std::thread::sleep(TIMEOUT);
         return;
     }
-    in_own_network("a_dead_daemons_addresses", || {
+    in_private_network("addresses_of_dead_daemon_are_removed", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         node.ip("address add 10.0.0.200/24 dev eth0");
         let mut daemon = node.inside(|| {
             let mut command = Command::new(std::env::current_exe().unwrap());
             command
-                .args(["--exact", "a_dead_daemons_addresses", "--nocapture"])
-                .env(DAEMON, node.record());
+                .args([
+                    "--exact",
+                    "addresses_of_dead_daemon_are_removed",
+                    "--nocapture",
+                ])
+                .env(DAEMON, node.record_path());
             command
                 .stderr(Stdio::piped())
                 .stdout(Stdio::null())
@@ -296,46 +323,51 @@ fn a_dead_daemons_addresses() {
         daemon.kill().unwrap();
         daemon.wait().unwrap();
         for ip in [V4, V6, "10.0.0.102"] {
-            assert!(node.has(ip), "the kernel keeps {ip}");
+            assert!(
+                node.has_address(ip),
+                "the kernel must keep {ip} after the daemon dies"
+            );
         }
-        node.ip("address del 10.0.0.102/32 dev eth0"); // gone already
+        node.ip("address del 10.0.0.102/32 dev eth0"); // This address is already gone at cleanup.
         let mut removed: Vec<String> = node
-            .inside(|| Manager::clean_stale(&node.record()).unwrap())
+            .inside(|| Manager::clean_stale(&node.record_path()).unwrap())
             .iter()
             .map(|address| address.ip.to_string())
             .collect();
         removed.sort();
         assert_eq!(removed, [V4, V6]);
-        assert!(!node.has(V4) && !node.has(V6) && !node.record().exists());
+        assert!(!node.has_address(V4) && !node.has_address(V6) && !node.record_path().exists());
         assert!(
-            node.has("10.0.0.200") && node.has("10.0.0.11") && node.has("fd00::11"),
-            "others' addresses stay"
+            node.has_address("10.0.0.200")
+                && node.has_address("10.0.0.11")
+                && node.has_address("fd00::11"),
+            "unrelated addresses must remain"
         );
         assert_eq!(
-            node.inside(|| Manager::clean_stale(&node.record()).unwrap()),
+            node.inside(|| Manager::clean_stale(&node.record_path()).unwrap()),
             []
         );
-        std::fs::write(node.record(), "{\"version\": 9}").unwrap();
-        let told = Manager::clean_stale(&node.record())
+        std::fs::write(node.record_path(), "{\"version\": 9}").unwrap();
+        let error = Manager::clean_stale(&node.record_path())
             .unwrap_err()
             .to_string();
         assert!(
-            told.contains("version is 9") && told.contains("by hand"),
-            "{told}"
+            error.contains("version is 9") && error.contains("manually remove"),
+            "{error}"
         );
     });
 }
 
-/// Clients that wait for an answer notice at once that the address is given up.
+/// Releasing an address resets its connections, so that waiting clients notice immediately.
 #[test]
 fn connections_are_reset() {
-    in_own_network("connections_are_reset", || {
+    in_private_network("connections_are_reset", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        let mut manager = node.manager();
-        let reset = |text: &str| Wanted {
+        let mut manager = node.start_manager();
+        let reset = |text: &str| DesiredAddress {
             reset_connections: true,
-            ..wanted(text)
+            ..desired_address(text)
         };
         manager
             .manager
@@ -343,44 +375,44 @@ fn connections_are_reset() {
             .unwrap();
         manager
             .manager
-            .acquire("other", &[wanted("10.0.0.101/24")])
+            .acquire("other", &[desired_address("10.0.0.101/24")])
             .unwrap();
-        let listener = node.inside(|| TcpListener::bind("[::]:7001").unwrap()); // speaks IPv4 as well
+        let listener = node.inside(|| TcpListener::bind("[::]:7001").unwrap()); // The listener accepts IPv4 too.
         let connect = |ip: &str| {
             let to = SocketAddr::new(ip.parse().unwrap(), 7001);
             let stream = net.client.inside(|| TcpStream::connect(to).unwrap());
-            stream.set_read_timeout(Some(LIMIT)).unwrap();
+            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
             (stream, listener.accept().unwrap().0)
         };
-        let mut given_up = [connect(V4), connect(V6)];
-        let (mut kept, mut kept_there) = connect("10.0.0.101");
+        let mut released = [connect(V4), connect(V6)];
+        let (mut kept, mut kept_server_side) = connect("10.0.0.101");
         manager.manager.release("pg").unwrap();
-        for (stream, there) in &mut given_up {
+        for (stream, server_side) in &mut released {
             assert_eq!(
                 stream.read(&mut [0]).unwrap_err().kind(),
                 std::io::ErrorKind::ConnectionReset
             );
             assert!(
-                there.write(b"x").is_err(),
-                "the server's end is closed as well"
+                server_side.write(b"x").is_err(),
+                "the server side must be closed too"
             );
         }
         for _ in 0..2 {
-            let count = manager.event(|event| match event {
+            let count = manager.wait_event(|event| match event {
                 Event::Released { reset, .. } => Some(reset.clone()),
                 _ => None,
             });
             assert_eq!(count, Some(Ok(1)));
         }
-        kept_there.write_all(b"x").unwrap();
+        kept_server_side.write_all(b"x").unwrap();
         kept.read_exact(&mut [0]).unwrap();
     });
 }
 
-/// What cannot be done is refused with the reason, and nothing is left of the attempt.
+/// An invalid request is rejected with its reason and leaves nothing behind.
 #[test]
-fn refusals_leave_nothing() {
-    in_own_network("refusals_leave_nothing", || {
+fn rejected_acquire_leaves_nothing_behind() {
+    in_private_network("rejected_acquire_leaves_nothing_behind", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         node.ip("link add twin type veth peer name twin-end");
@@ -392,126 +424,131 @@ fn refusals_leave_nothing() {
         ] {
             node.ip(command);
         }
-        let mut manager = node.manager();
-        let good = wanted("10.0.0.100/24");
-        let on = |name: &str| Wanted {
+        let mut manager = node.start_manager();
+        let good = desired_address("10.0.0.100/24");
+        let on_interface = |name: &str| DesiredAddress {
             interface: Some(name.into()),
-            ..wanted("10.0.0.101/24")
+            ..desired_address("10.0.0.101/24")
         };
-        for (bad, why) in [
-            (wanted("192.0.2.1/24"), "name the interface"),
-            (wanted("10.0.7.9/24"), "twin-end"),
+        for (bad, expected) in [
+            (desired_address("192.0.2.1/24"), "specify the interface"),
+            (desired_address("10.0.7.9/24"), "twin-end"),
             (
-                on("nowhere"),
-                "there is no interface nowhere: this node has lo",
+                on_interface("nowhere"),
+                "interface nowhere does not exist; this node has lo",
             ),
             (
-                Wanted {
+                DesiredAddress {
                     prefix: 77,
-                    ..wanted("10.0.0.101/24")
+                    ..desired_address("10.0.0.101/24")
                 },
                 "1 to 32",
             ),
             (good.clone(), "twice"),
         ] {
-            let told = manager
+            let error = manager
                 .manager
                 .acquire("pg", &[good.clone(), bad])
                 .unwrap_err()
                 .to_string();
-            assert!(told.contains(why), "{told}");
-            assert_eq!(manager.manager.held().unwrap(), []);
+            assert!(error.contains(expected), "{error}");
+            assert_eq!(manager.manager.held_addresses().unwrap(), []);
         }
-        // The kernel refuses the second one: the first goes again.
+        // The kernel rejects the second address, so the first is rolled back.
         node.sysctl("ipv6/conf/twin/disable_ipv6", "1");
-        let no_ipv6 = Wanted {
+        let no_ipv6 = DesiredAddress {
             interface: Some("twin".into()),
-            ..wanted("fd00:7::9/64")
+            ..desired_address("fd00:7::9/64")
         };
-        let told = manager
+        let error = manager
             .manager
             .acquire("pg", &[good.clone(), no_ipv6])
             .unwrap_err();
         assert!(
-            matches!(&told, VipError::Address { interface, .. } if interface == "twin"),
-            "{told}"
+            matches!(&error, VipError::Address { interface, .. } if interface == "twin"),
+            "{error}"
         );
-        assert_eq!(manager.manager.held().unwrap(), []);
-        assert!(!node.record().exists());
-        assert!(!node.has(V4), "the first one is still there");
+        assert_eq!(manager.manager.held_addresses().unwrap(), []);
+        assert!(!node.record_path().exists());
         assert!(
-            manager.told().is_empty(),
-            "nothing happened: {:?}",
+            !node.has_address(V4),
+            "the first address was not rolled back"
+        );
+        assert!(
+            manager.all_events().is_empty(),
+            "no events were expected: {:?}",
             manager.seen
         );
 
-        // Two interfaces, two modules; the same again is no error; another's is.
+        // One module can use two interfaces, and acquiring again is idempotent. Acquiring another
+        // module's address fails.
         let both = [
             good.clone(),
-            Wanted {
+            DesiredAddress {
                 interface: Some("twin".into()),
-                ..wanted("10.0.7.9/24")
+                ..desired_address("10.0.7.9/24")
             },
         ];
         manager.manager.acquire("pg", &both).unwrap();
         manager.manager.acquire("pg", &both).unwrap();
-        let told = manager
+        let error = manager
             .manager
             .acquire("web", &[good])
             .unwrap_err()
             .to_string();
-        assert!(told.contains("belongs to module pg"), "{told}");
-        assert_eq!(manager.manager.held().unwrap().len(), 2);
-        let recorded = std::fs::read_to_string(node.record()).unwrap();
+        assert!(error.contains("belongs to module pg"), "{error}");
+        assert_eq!(manager.manager.held_addresses().unwrap().len(), 2);
+        let recorded = std::fs::read_to_string(node.record_path()).unwrap();
         assert!(
             recorded.contains("\"version\": 1") && recorded.contains("10.0.7.9"),
             "{recorded}"
         );
         manager.manager.release("nobody").unwrap();
         manager.manager.release("pg").unwrap();
-        assert_eq!(manager.manager.held().unwrap(), []);
+        assert_eq!(manager.manager.held_addresses().unwrap(), []);
     });
 }
 
-/// The record cannot be written, because its disk is full: nobody served any more. The address comes first.
+/// Regression test: when the record could not be written (full disk), no node served. Holding the
+/// address takes priority over recording it.
 #[test]
-fn an_address_without_a_record() {
-    in_own_network("an_address_without_a_record", || {
+fn address_is_acquired_despite_unwritable_record() {
+    in_private_network("address_is_acquired_despite_unwritable_record", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        let manager = node.manager();
-        std::fs::remove_dir_all(node.record().parent().unwrap()).unwrap();
-        manager.manager.acquire("pg", &both()).unwrap();
-        assert!(node.has(V4) && node.has(V6));
+        let manager = node.start_manager();
+        std::fs::remove_dir_all(node.record_path().parent().unwrap()).unwrap();
+        manager.manager.acquire("pg", &both_addresses()).unwrap();
+        assert!(node.has_address(V4) && node.has_address(V6));
         manager.manager.release("pg").unwrap();
-        assert!(!node.has(V4) && !node.has(V6));
+        assert!(!node.has_address(V4) && !node.has_address(V6));
     });
 }
 
-/// Who is told of an event may ask the manager at once, and a listener that is slow delays no takeover.
+/// An event listener may call the manager, and a slow listener does not delay a takeover.
 #[test]
-fn a_listener_may_call_back() {
-    fn shared_between_threads<T: Send + Sync>(_: &T) {}
-    in_own_network("a_listener_may_call_back", || {
+fn listener_may_call_the_manager() {
+    fn assert_send_sync<T: Send + Sync>(_: &T) {}
+    in_private_network("listener_may_call_the_manager", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        let place: Arc<OnceLock<Manager>> = Arc::default();
-        let (inner, (sender, counts)) = (place.clone(), std::sync::mpsc::channel());
-        let record = node.record();
+        let manager_cell: Arc<OnceLock<Manager>> = Arc::default();
+        let (inner, (sender, counts)) = (manager_cell.clone(), std::sync::mpsc::channel());
+        let record = node.record_path();
         let manager = node.inside(|| {
             Manager::new(&record, move |_| {
                 sender
-                    .send(inner.wait().held().unwrap().len())
+                    .send(inner.wait().held_addresses().unwrap().len())
                     .unwrap_or_default()
             })
             .unwrap()
         });
-        shared_between_threads(&manager);
-        manager.acquire("pg", &both()).unwrap();
-        // Only now the listener goes on.
-        assert!(place.set(manager).is_ok());
-        assert_eq!(counts.recv_timeout(LIMIT).unwrap(), 2);
-        place.wait().release("pg").unwrap();
-        assert!(!node.has(V4) && !node.has(V6));
+        assert_send_sync(&manager);
+        manager.acquire("pg", &both_addresses()).unwrap();
+        // The listener is blocked until this point.
+        assert!(manager_cell.set(manager).is_ok());
+        assert_eq!(counts.recv_timeout(TIMEOUT).unwrap(), 2);
+        manager_cell.wait().release("pg").unwrap();
+        assert!(!node.has_address(V4) && !node.has_address(V6));
     });
 }

@@ -1,40 +1,41 @@
-//! What is sent when an address is taken, and that clients follow.
-#![allow(clippy::unwrap_used)] // a panic is how a test fails
+//! Tests the frames that are sent when an address is taken over, and that clients switch to the new
+//! holder.
+#![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
 mod support;
 
 use pnet_base::MacAddr;
 use std::net::IpAddr;
 use std::time::Instant;
-use support::{Host, Net, in_own_network, until, wanted};
+use support::{Host, Net, desired_address, in_private_network, wait_until};
 use vip::announce::announcer::{Kind, PacketSocket};
-use vip::announce::{self, frames};
+use vip::announce::{self, announcement_frames};
 
 const V4: &str = "10.0.0.100";
 const V6: &str = "fd00::64";
 
-/// What a third machine hears of `host`, until `enough`.
-fn hear(
+/// Captures the frames sent by `from` until `is_enough` returns true.
+fn capture_frames(
     socket: &PacketSocket,
     from: MacAddr,
-    mut enough: impl FnMut(&[Vec<u8>]) -> bool,
+    mut is_enough: impl FnMut(&[Vec<u8>]) -> bool,
 ) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
-    until("frames are heard", || {
+    wait_until("enough frames are captured", || {
         let mut buffer = [0; 512];
         while let Some(frame) = socket.receive(&mut buffer).unwrap() {
             if frame[6..12] == from.octets() {
                 all.push(frame.to_vec());
             }
         }
-        enough(&all)
+        is_enough(&all)
     });
     all
 }
 
 #[test]
-fn what_is_really_sent() {
-    in_own_network("what_is_really_sent", || {
+fn takeover_sends_probes_and_announcements() {
+    in_private_network("takeover_sends_probes_and_announcements", || {
         let net = Net::new(1);
         let mac = net.nodes[0].mac();
         let [arps, neighbors] = [Kind::Arp, Kind::Neighbor].map(|kind| {
@@ -42,51 +43,58 @@ fn what_is_really_sent() {
             net.client
                 .inside(|| PacketSocket::open(&eth0, kind).unwrap())
         });
-        let node = net.nodes[0].manager();
+        let node = net.nodes[0].start_manager();
         node.manager
-            .acquire("pg", &[wanted("10.0.0.100/24"), wanted("fd00::64/64")])
+            .acquire(
+                "pg",
+                &[
+                    desired_address("10.0.0.100/24"),
+                    desired_address("fd00::64/64"),
+                ],
+            )
             .unwrap();
 
-        // A question, the burst, and the question again at its end. On a busy machine steps of the burst fall together.
-        let about = |frame: &&Vec<u8>| frame[38..42] == [10, 0, 0, 100];
+        // Expect a probe, the announcement burst and a final probe. On a busy machine, steps of the
+        // burst may be merged.
+        let targets_vip = |frame: &&Vec<u8>| frame[38..42] == [10, 0, 0, 100];
         let ip = V4.parse().unwrap();
-        let (question, pair) = (
+        let (probe, pair) = (
             announce::arp_probe(ip, mac),
             [announce::arp_request(ip, mac), announce::arp_reply(ip, mac)],
         );
-        let heard = hear(&arps, mac, |all| {
-            all.iter().filter(|frame| **frame == question).count() >= 2
+        let captured = capture_frames(&arps, mac, |all| {
+            all.iter().filter(|frame| **frame == probe).count() >= 2
         });
-        let heard: Vec<Vec<u8>> = heard.iter().filter(about).cloned().collect();
-        let [first, burst @ .., last] = &heard[..] else {
-            panic!("{heard:?}")
+        let captured: Vec<Vec<u8>> = captured.iter().filter(targets_vip).cloned().collect();
+        let [first, burst @ .., last] = &captured[..] else {
+            panic!("{captured:?}")
         };
         assert_eq!(
             [first, last],
-            [&question, &question],
-            "asked before it is claimed, and at the end"
+            [&probe, &probe],
+            "a probe must precede and follow the announcements"
         );
         assert!((2..=5).contains(&(burst.len() / 2)), "{burst:?}");
         burst.chunks(2).for_each(|forms| assert_eq!(forms, pair));
 
         let target: [u8; 16] = V6.parse::<std::net::Ipv6Addr>().unwrap().octets();
-        let about = |frame: &&Vec<u8>| frame.len() >= 78 && frame[62..78] == target;
-        let asks = |all: &[Vec<u8>]| {
+        let targets_vip = |frame: &&Vec<u8>| frame.len() >= 78 && frame[62..78] == target;
+        let count_probes = |all: &[Vec<u8>]| {
             all.iter()
-                .filter(about)
+                .filter(targets_vip)
                 .filter(|frame| frame[54] == 135)
                 .count()
         };
-        let heard = hear(&neighbors, mac, |all| asks(all) >= 2);
-        let heard: Vec<Vec<u8>> = heard.iter().filter(about).cloned().collect();
-        let [first, burst @ .., last] = &heard[..] else {
-            panic!("{heard:?}")
+        let captured = capture_frames(&neighbors, mac, |all| count_probes(all) >= 2);
+        let captured: Vec<Vec<u8>> = captured.iter().filter(targets_vip).cloned().collect();
+        let [first, burst @ .., last] = &captured[..] else {
+            panic!("{captured:?}")
         };
-        for question in [first, last] {
+        for probe in [first, last] {
             assert_eq!(
-                (question[54], &question[22..24]),
+                (probe[54], &probe[22..24]),
                 (135, &[0xfe, 0x80][..]),
-                "from the link-local address: nobody else is answered"
+                "probes must use the link-local source address, the only one that gets a response"
             );
         }
         assert!((2..=5).contains(&burst.len()), "{burst:?}");
@@ -96,72 +104,85 @@ fn what_is_really_sent() {
     });
 }
 
-/// The address goes from node to node while a client talks to it; its entry is of any age.
+/// The address moves between nodes while a client uses it, whatever the age of the client's
+/// neighbour entry.
 #[test]
-fn clients_follow() {
-    in_own_network("clients_follow", || {
+fn clients_switch_to_new_holder() {
+    in_private_network("clients_switch_to_new_holder", || {
         let net = Net::new(2);
-        let _answering: Vec<_> = net.nodes.iter().map(Host::answer).collect();
-        let managers = [net.nodes[0].manager(), net.nodes[1].manager()];
-        let both = [wanted("10.0.0.100/24"), wanted("fd00::64/64")];
+        let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+        let managers = [net.nodes[0].start_manager(), net.nodes[1].start_manager()];
+        let both = [
+            desired_address("10.0.0.100/24"),
+            desired_address("fd00::64/64"),
+        ];
         for turn in 0..6 {
-            let at = turn % 2;
-            managers[1 - at].manager.release("pg").unwrap();
+            let holder = turn % 2;
+            managers[1 - holder].manager.release("pg").unwrap();
             if turn == 4 {
                 for (ip, host) in [(V4, &net.nodes[0]), (V6, &net.nodes[0])] {
-                    let wrong = host.mac(); // where it is not
+                    let wrong = host.mac(); // Plant a stale entry.
                     net.client.ip(&format!(
                         "neighbour replace {ip} lladdr {wrong} dev eth0 nud stale"
                     ));
                 }
             }
             let since = Instant::now();
-            managers[at].manager.acquire("pg", &both).unwrap();
+            managers[holder].manager.acquire("pg", &both).unwrap();
             for ip in [V4, V6] {
-                let after = net.client.reaches(ip, &net.nodes[at].name, since);
+                let after = net
+                    .client
+                    .wait_reachable(ip, &net.nodes[holder].name, since);
                 eprintln!(
                     "turn {turn}: {ip} answered by {} after {after:?}",
-                    net.nodes[at].name
+                    net.nodes[holder].name
                 );
             }
         }
     });
 }
 
-/// The node that had the address is cut off, with the address.
+/// The previous holder is disconnected while it still has the address.
 #[test]
-fn the_other_is_unplugged() {
-    in_own_network("the_other_is_unplugged", || {
+fn takeover_from_disconnected_holder() {
+    in_private_network("takeover_from_disconnected_holder", || {
         let net = Net::new(2);
-        let _answering: Vec<_> = net.nodes.iter().map(Host::answer).collect();
-        let both = [wanted("10.0.0.100/24"), wanted("fd00::64/64")];
-        let first = net.nodes[0].manager();
+        let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+        let both = [
+            desired_address("10.0.0.100/24"),
+            desired_address("fd00::64/64"),
+        ];
+        let first = net.nodes[0].start_manager();
         first.manager.acquire("pg", &both).unwrap();
         for ip in [V4, V6] {
-            net.client.reaches(ip, "node1", Instant::now());
+            net.client.wait_reachable(ip, "node1", Instant::now());
         }
         support::run(&["ip", "link", "set", "node1", "down"]);
-        let second = net.nodes[1].manager();
+        let second = net.nodes[1].start_manager();
         let since = Instant::now();
         second.manager.acquire("pg", &both).unwrap();
         for ip in [V4, V6] {
-            eprintln!("{ip} after {:?}", net.client.reaches(ip, "node2", since));
+            eprintln!(
+                "{ip} after {:?}",
+                net.client.wait_reachable(ip, "node2", since)
+            );
         }
-        // It comes back with the address: clients stay, whoever speaks.
+        // The previous holder returns with the address. Clients must stay with the new one.
         support::run(&["ip", "link", "set", "node1", "up"]);
         for ip in [V4, V6] {
-            net.client.reaches(ip, "node2", Instant::now());
+            net.client.wait_reachable(ip, "node2", Instant::now());
         }
     });
 }
 
-/// Linux does not let a young entry be changed by just any answer, and an IPv6 entry only with the override flag.
+/// Linux updates a recent ARP entry only for a gratuitous ARP, and an IPv6 entry only if the
+/// override flag is set.
 #[test]
-fn young_entries() {
-    in_own_network("young_entries", || {
+fn announcements_override_recent_neighbour_entries() {
+    in_private_network("announcements_override_recent_neighbour_entries", || {
         let net = Net::new(2);
         let (old, new) = (net.nodes[0].mac(), net.nodes[1].mac());
-        net.client.sysctl("ipv4/neigh/eth0/locktime", "1000000"); // every entry is young
+        net.client.sysctl("ipv4/neigh/eth0/locktime", "1000000"); // Makes every entry count as recent.
         for ip in [V4, V6] {
             net.client.ip(&format!(
                 "neighbour replace {ip} lladdr {old} dev eth0 nud reachable"
@@ -177,78 +198,85 @@ fn young_entries() {
         let [arps, neighbors] = [Kind::Arp, Kind::Neighbor]
             .map(|kind| net.nodes[1].inside(|| PacketSocket::open(&eth0, kind).unwrap()));
 
-        // The control: another target than the sender's own changes nothing. What is sent after it is heard, so it was.
+        // Control: a reply whose target is not the sender's own MAC address changes nothing. The
+        // effect of a later frame proves that it was received.
         let mut wrong = announce::arp_reply(V4.parse().unwrap(), new);
         wrong[32..38].copy_from_slice(&net.client.mac().octets());
         arps.send(&wrong).unwrap();
         arps.send(&announce::arp_reply("10.0.0.50".parse().unwrap(), new))
             .unwrap();
-        until("the reply form is heard", || {
+        wait_until("the ARP reply is received", || {
             net.client.neighbor("10.0.0.50") == new.to_string()
         });
         assert_eq!(
             net.client.neighbor(V4),
             old.to_string(),
-            "this kernel has no such rule: the test shows nothing"
+            "this kernel does not protect existing entries, so the test proves nothing"
         );
-        for frame in frames(V4.parse().unwrap(), new) {
+        for frame in announcement_frames(V4.parse().unwrap(), new) {
             net.client.ip(&format!(
                 "neighbour replace {V4} lladdr {old} dev eth0 nud reachable"
             ));
             arps.send(&frame).unwrap();
-            until("each form changes the entry", || {
+            wait_until("each announcement frame updates the entry", || {
                 net.client.neighbor(V4) == new.to_string()
             });
         }
 
         let mut wrong = announce::advertisement(V6.parse().unwrap(), new);
-        wrong[58] = 0; // no override; the sum with it
+        wrong[58] = 0; // Clear the override flag and adjust the checksum.
         let sum = u32::from(u16::from_be_bytes([wrong[56], wrong[57]])) + 0x2000;
         wrong[56..58].copy_from_slice(&((sum & 0xffff) as u16 + (sum >> 16) as u16).to_be_bytes());
         assert!(
-            vip::announce::rival::claim(&wrong).is_some(),
-            "well made, but for the flag"
+            vip::announce::conflict::parse_claim(&wrong).is_some(),
+            "the frame must be valid apart from the flag"
         );
         neighbors.send(&wrong).unwrap();
         neighbors
             .send(&announce::advertisement("fd00::50".parse().unwrap(), new))
             .unwrap();
-        until("the advertisement is heard", || {
+        wait_until("the advertisement is received", || {
             net.client.neighbor("fd00::50") == new.to_string()
         });
         assert_eq!(
             net.client.neighbor(V6),
             old.to_string(),
-            "this kernel has no such rule: the test shows nothing"
+            "this kernel does not protect existing entries, so the test proves nothing"
         );
         neighbors
-            .send(&frames(V6.parse::<IpAddr>().unwrap(), new)[0])
+            .send(&announcement_frames(V6.parse::<IpAddr>().unwrap(), new)[0])
             .unwrap();
-        until("the advertisement changes the entry", || {
+        wait_until("the advertisement updates the entry", || {
             net.client.neighbor(V6) == new.to_string()
         });
     });
 }
 
-/// The interface gets another Ethernet address (a bond changes its port): told at once.
+/// A change of the interface's MAC address, as in a bond failover, is announced immediately.
 #[test]
-fn another_ethernet_address() {
-    in_own_network("another_ethernet_address", || {
+fn mac_address_change_is_announced() {
+    in_private_network("mac_address_change_is_announced", || {
         let net = Net::new(1);
-        let _answering = net.nodes[0].answer();
-        let node = net.nodes[0].manager();
+        let _responders = net.nodes[0].start_responder();
+        let node = net.nodes[0].start_manager();
         node.manager
-            .acquire("pg", &[wanted("10.0.0.100/24"), wanted("fd00::64/64")])
+            .acquire(
+                "pg",
+                &[
+                    desired_address("10.0.0.100/24"),
+                    desired_address("fd00::64/64"),
+                ],
+            )
             .unwrap();
         for ip in [V4, V6] {
-            net.client.reaches(ip, "node1", Instant::now());
+            net.client.wait_reachable(ip, "node1", Instant::now());
         }
         net.nodes[0].ip("link set eth0 address 02:00:00:00:00:77");
         for ip in [V4, V6] {
-            until("the client knows", || {
+            wait_until("the client has the new MAC address", || {
                 net.client.neighbor(ip) == "02:00:00:00:00:77"
             });
-            net.client.reaches(ip, "node1", Instant::now());
+            net.client.wait_reachable(ip, "node1", Instant::now());
         }
     });
 }

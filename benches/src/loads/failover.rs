@@ -1,8 +1,11 @@
-//! What clients see of every failure: two hosts and a witness with real daemons, and a ledger kept by an application that is reached
-//! through the virtual address. Each event happens at a random moment under load, begins with a pair in sync and ends with one; the ledger
-//! is judged in every round, and a lost write ends the bench.
+//! Measures the interruption that clients see for each kind of failure.
 //!
-//! Together: many modules write, and the host of all of them is gone: when the last one is served by the other node.
+//! The setup is two hosts and a witness with real daemons, and a ledger application behind the
+//! virtual address. Each event occurs at a random time under load, and starts and ends with the
+//! pair in sync. The ledger is checked in every round, and a lost write aborts the benchmark.
+//!
+//! The `together` benchmark fails a host that runs many writing modules, and measures the time
+//! until the other node serves the last of them.
 
 use super::Load;
 use crate::options::Column;
@@ -21,12 +24,12 @@ use tests::lab::Lab;
 use tests::ledger::{Register, check_final, read_all};
 use tests::rng::Rng;
 
-/// The default, and in short.
+/// The default number of rounds, for a normal and for a quick run.
 const ROUNDS: [u32; 2] = [50, 3];
-const FAST: &str = "host gone, profile fast: first write on the other node";
-const AGAIN: &str = "swap: until the pair can fail over again";
+const HOST_GONE_FAST: &str = "host gone, profile fast: first write on the other node";
+const SWAP_REARM: &str = "swap: until the pair can fail over again";
 
-/// What happens in a round under the profile `lan`, in this order: each leaves the pair in sync.
+/// The events of one round with the `lan` profile, in order. Each leaves the pair in sync.
 const EVENTS: [(&str, Event); 9] = [
     (
         "application killed: first write after its restart in place",
@@ -48,28 +51,32 @@ const EVENTS: [(&str, Event); 9] = [
         "witness away, then secondary gone: writes stall",
         Event::WitnessAway,
     ),
-    (HOST, Event::HostGone),
+    (HOST_GONE, Event::HostGone),
 ];
-const HOST: &str = "host gone: first write on the other node";
+const HOST_GONE: &str = "host gone: first write on the other node";
 
-/// See the module.
+/// The `failover` benchmark.
 #[derive(Default)]
 pub struct Failover {
-    lan: Option<Stage>,
-    fast: Option<Stage>,
+    lan: Option<TestCluster>,
+    fast: Option<TestCluster>,
 }
 
 const fn seconds(name: &'static str) -> Metric {
     Metric { name, unit: "s" }
 }
 
-const fn within(event: usize, most: f64) -> Aim {
-    Aim::ours(EVENTS[event].0, Reference::Itself, Bound::AtMost(most))
+const fn target_at_most(event: usize, max_seconds: f64) -> Aim {
+    Aim::ours(
+        EVENTS[event].0,
+        Reference::Itself,
+        Bound::AtMost(max_seconds),
+    )
 }
 
 impl Load for Failover {
-    fn about(&self) -> &'static str {
-        "two hosts, a witness, an application behind the virtual address: what clients see of each failure; no acknowledged write is lost"
+    fn description(&self) -> &'static str {
+        "the interruption that clients see for each kind of failure, with two hosts, a witness and a virtual address; no acknowledged write may be lost"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -79,13 +86,13 @@ impl Load for Failover {
                 seconds(EVENTS[1].0),
                 seconds(EVENTS[2].0),
                 seconds(EVENTS[3].0),
-                seconds(AGAIN),
+                seconds(SWAP_REARM),
                 seconds(EVENTS[4].0),
                 seconds(EVENTS[5].0),
                 seconds(EVENTS[6].0),
                 seconds(EVENTS[7].0),
                 seconds(EVENTS[8].0),
-                seconds(FAST),
+                seconds(HOST_GONE_FAST),
             ]
         }
     }
@@ -93,17 +100,17 @@ impl Load for Failover {
     fn aims(&self) -> &'static [Aim] {
         &const {
             [
-                within(0, 0.7),
-                within(1, 0.7),
-                within(2, 0.7),
-                within(3, 0.5),
-                within(4, 1.2),
-                within(5, 0.1),
-                within(6, 1.5),
-                within(7, 2.0),
-                within(8, 2.0),
-                Aim::tail(HOST, Bound::AtMost(2.5)),
-                Aim::ours(FAST, Reference::Itself, Bound::AtMost(0.5)),
+                target_at_most(0, 0.7),
+                target_at_most(1, 0.7),
+                target_at_most(2, 0.7),
+                target_at_most(3, 0.5),
+                target_at_most(4, 1.2),
+                target_at_most(5, 0.1),
+                target_at_most(6, 1.5),
+                target_at_most(7, 2.0),
+                target_at_most(8, 2.0),
+                Aim::p95(HOST_GONE, Bound::AtMost(2.5)),
+                Aim::ours(HOST_GONE_FAST, Reference::Itself, Bound::AtMost(0.5)),
             ]
         }
     }
@@ -116,30 +123,33 @@ impl Load for Failover {
         Needs::CLUSTER
     }
 
-    fn rounds(&self, quick: bool) -> u32 {
+    fn default_rounds(&self, quick: bool) -> u32 {
         ROUNDS[usize::from(quick)]
     }
 
     fn prepare(&mut self, _: &mut Rig, _: Column) -> Result<()> {
-        self.lan = Some(Stage::new("lan")?);
-        self.fast = Some(Stage::new("fast")?);
+        self.lan = Some(TestCluster::new("lan")?);
+        self.fast = Some(TestCluster::new("fast")?);
         Ok(())
     }
 
     fn run(&mut self, _: &mut Rig, _: Column) -> Result<Readings> {
         let mut readings = Readings::new();
-        let lan = self.lan.as_mut().context("it was prepared")?;
-        lan.round(|stage, clients| {
+        let lan = self.lan.as_mut().context("prepare was not called")?;
+        lan.run_round(|cluster, clients| {
             for (name, event) in EVENTS {
-                readings.insert(name, stage.event(event, clients).as_secs_f64());
+                readings.insert(name, cluster.run_event(event, clients).as_secs_f64());
                 if event == Event::Swap {
-                    readings.insert(AGAIN, stage.again.as_secs_f64());
+                    readings.insert(SWAP_REARM, cluster.rearm_time.as_secs_f64());
                 }
             }
         })?;
-        let fast = self.fast.as_mut().context("it was prepared")?;
-        fast.round(|stage, clients| {
-            readings.insert(FAST, stage.event(Event::HostGone, clients).as_secs_f64());
+        let fast = self.fast.as_mut().context("prepare was not called")?;
+        fast.run_round(|cluster, clients| {
+            readings.insert(
+                HOST_GONE_FAST,
+                cluster.run_event(Event::HostGone, clients).as_secs_f64(),
+            );
         })?;
         Ok(readings)
     }
@@ -150,95 +160,96 @@ impl Load for Failover {
     }
 }
 
-/// For whatever has to come about: far beyond all aims.
+/// The timeout for every wait. It is far above all targets.
 pub const LIMIT: Duration = Duration::from_secs(60);
-/// Threads of clients.
+/// The number of client threads.
 const THREADS: usize = 3;
-/// For a connection, and for an answer: then a client tries again. What is measured is no finer than this.
-const PATIENCE: Duration = Duration::from_millis(50);
-/// Of the load, before anything happens.
-const PHASE: Duration = Duration::from_millis(1000);
+/// The timeout for a connection or a response, after which a client retries. It limits the
+/// resolution of the measurements.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(50);
+/// The maximum random delay under load before an event.
+const MAX_EVENT_DELAY: Duration = Duration::from_millis(1000);
 
-/// Two nodes, a witness, and who leads.
-pub struct Stage {
+/// A cluster of two nodes and a witness, and its current primary.
+pub struct TestCluster {
     pub site: Site,
-    pub leader: usize,
-    /// The latest swap: until the pair could fail over again.
-    pub again: Duration,
+    pub primary: usize,
+    /// The time from the start of the latest switchover until the pair could fail over again.
+    pub rearm_time: Duration,
     lab: Arc<Lab>,
     rng: Rng,
-    /// Of all rounds so far: each has registers of its own.
+    /// The number of client threads in all rounds so far. Each thread has its own registers.
     threads: usize,
 }
 
-impl Stage {
-    /// In sync.
-    pub fn new(profile: &'static str) -> Result<Stage> {
+impl TestCluster {
+    /// Starts a cluster and waits until it is in sync.
+    pub fn new(profile: &'static str) -> Result<TestCluster> {
         let lab = Lab::new(profile);
-        // One restart in place, then the other node: both are measured.
+        // Allow one restart in place before failing over, so that both are measured.
         let setup = Setup {
             profile,
             witness: true,
             max_restarts: 1,
             ..Setup::default()
         };
-        let site = said(&lab, || Site::in_sync(&lab, setup))?;
+        let site = catch_panic(&lab, || Site::in_sync(&lab, setup))?;
         let rng = Rng::new(tests::rng::seed(profile));
-        Ok(Stage {
+        Ok(TestCluster {
             site,
-            leader: 0,
-            again: Duration::ZERO,
+            primary: 0,
+            rearm_time: Duration::ZERO,
             lab,
             rng,
             threads: 0,
         })
     }
 
-    /// One round under load, and the judgement of the ledger.
-    pub fn round(&mut self, work: impl FnOnce(&mut Stage, &Clients)) -> Result<()> {
+    /// Runs one round under load, and then checks the ledger.
+    pub fn run_round(&mut self, work: impl FnOnce(&mut TestCluster, &Clients)) -> Result<()> {
         let lab = self.lab.clone();
-        said(&lab, || {
+        catch_panic(&lab, || {
             let address = SocketAddr::from((self.site.virtual_address(), PORT));
-            let seed = self.rng.number();
-            let clients = Clients::patient(
-                self.site.hub.first_process(),
+            let seed = self.rng.next_u64();
+            let clients = Clients::start_with_timing(
+                self.site.hub.init_pid(),
                 address,
-                (PATIENCE, Duration::ZERO),
+                (CLIENT_TIMEOUT, Duration::ZERO),
                 self.threads,
                 THREADS,
                 seed,
             );
-            clients.wait_more(50, LIMIT);
+            clients.wait_for_acks(50, LIMIT);
             work(self, &clients);
             let before = std::mem::replace(&mut self.threads, clients.threads);
-            let notes = clients.stop();
-            let mut seen = read_all(&self.site.nodes[self.leader].seen(), self.threads);
-            // What earlier rounds wrote was judged then.
-            seen.retain(|(register, _)| thread(*register) >= before);
-            let verdict = check_final(&notes, &seen);
-            assert!(verdict.acknowledged > 0, "nothing was acknowledged");
-            verdict.must_be_clean();
+            let history = clients.stop();
+            let mut observed = read_all(&self.site.nodes[self.primary].mounted_dir(), self.threads);
+            // The registers of earlier rounds have already been checked.
+            observed.retain(|(register, _)| thread_of(*register) >= before);
+            let result = check_final(&history, &observed);
+            assert!(result.acknowledged > 0, "nothing was acknowledged");
+            result.assert_clean();
         })
     }
 
-    /// Some moment of the load.
-    pub fn chance(&mut self) {
+    /// Sleeps for a random time, so that the next event hits a random point of the load.
+    pub fn sleep_random(&mut self) {
         std::thread::sleep(Duration::from_micros(
-            self.rng.below(PHASE.as_micros() as u64),
+            self.rng.below(MAX_EVENT_DELAY.as_micros() as u64),
         ));
     }
 }
 
-fn thread(register: Register) -> usize {
+fn thread_of(register: Register) -> usize {
     match register {
         Register::Slot(thread, _) | Register::Log(thread) | Register::Name(thread, _) => thread,
     }
 }
 
-/// As many modules, alike, that serve in sync on the first of two nodes.
-pub fn many(name: &str, modules: usize, limit: Duration) -> Result<(Arc<Lab>, Site)> {
+/// Starts `modules` identical modules, which serve in sync on the first of two nodes.
+pub fn start_many_modules(name: &str, modules: usize, limit: Duration) -> Result<(Arc<Lab>, Site)> {
     let lab = Lab::new(name);
-    let site = said(&lab, || {
+    let site = catch_panic(&lab, || {
         let mut site = Site::prepare(
             &lab,
             Setup {
@@ -247,28 +258,32 @@ pub fn many(name: &str, modules: usize, limit: Duration) -> Result<(Arc<Lab>, Si
                 ..Setup::default()
             },
         );
-        site.many_first_start(limit);
+        site.first_start_all_modules(limit);
         site
     })?;
     Ok((lab, site))
 }
 
-/// What the hosts cannot do is said by a panic; here it ends the bench only.
-pub fn said<T>(lab: &Lab, work: impl FnOnce() -> T) -> Result<T> {
+/// Runs `work` and converts a panic of the test hosts into an error, so that it fails only this
+/// benchmark.
+pub fn catch_panic<T>(lab: &Lab, work: impl FnOnce() -> T) -> Result<T> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         lab.print_logs();
         let text = panic
             .downcast_ref::<String>()
             .cloned()
             .or_else(|| panic.downcast_ref::<&str>().map(|&text| text.to_owned()));
-        anyhow!("{}", text.unwrap_or_else(|| "it failed".into()))
+        anyhow!(
+            "{}",
+            text.unwrap_or_else(|| "panic without a message".into())
+        )
     })
 }
 
-/// Acknowledgements after which a stall is over.
-const OVER: u64 = 20;
+/// The number of acknowledgements after which a stall counts as over.
+const ACKS_AFTER_STALL: u64 = 20;
 
-/// What happens.
+/// A failure or an operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     ApplicationRestarts,
@@ -282,14 +297,16 @@ pub enum Event {
     HostGone,
 }
 
-impl Stage {
-    /// Lets it happen at a random moment.
-    pub fn event(&mut self, event: Event, clients: &Clients) -> Duration {
+impl TestCluster {
+    /// Triggers the event at a random time, and returns the measured interruption.
+    pub fn run_event(&mut self, event: Event, clients: &Clients) -> Duration {
         eprintln!("  {event:?}");
-        let took = match event {
+        let elapsed = match event {
             Event::ApplicationRestarts => self.application_restarts(clients),
-            Event::ApplicationMoves => self.moves(clients, |stage| stage.kill("application")),
-            Event::EngineKilled => self.moves(clients, |stage| stage.kill("engine")),
+            Event::ApplicationMoves => {
+                self.measure_failover(clients, |cluster| cluster.kill("application"))
+            }
+            Event::EngineKilled => self.measure_failover(clients, |cluster| cluster.kill("engine")),
             Event::Swap => self.swap(clients),
             Event::SecondaryGone => self.secondary_gone(clients),
             Event::SecondaryStopped => self.secondary_stopped(clients),
@@ -297,178 +314,184 @@ impl Stage {
             Event::WitnessAway => self.witness_away(clients),
             Event::HostGone => self.host_gone(clients),
         };
-        // In place once more, whatever failed before; after the first of two failures it counts.
+        // Reset the restart budget, except after the first of the two application failures, which
+        // must count.
         if event != Event::ApplicationRestarts {
             self.site
                 .nodes
                 .iter()
-                .for_each(|node| drop(node.order_here("reset")));
+                .for_each(|node| drop(node.local_module_request("reset")));
         }
-        self.site.wait_roles(self.leader);
-        eprintln!("  {event:?}: {:.3} s", took.as_secs_f64());
-        took
+        self.site.wait_roles(self.primary);
+        eprintln!("  {event:?}: {:.3} s", elapsed.as_secs_f64());
+        elapsed
     }
 
-    fn name(&self, which: usize) -> &'static str {
-        self.site.nodes[which].name
+    fn name(&self, index: usize) -> &'static str {
+        self.site.nodes[index].name
     }
 
-    /// A random moment; from here on gaps count.
-    fn begin(&mut self, clients: &Clients) {
-        self.chance();
-        clients.mark();
-        clients.wait_more(3, LIMIT);
+    /// Waits for a random time, and then starts measuring gaps.
+    fn start_measuring(&mut self, clients: &Clients) {
+        self.sleep_random();
+        clients.reset_timing();
+        clients.wait_for_acks(3, LIMIT);
     }
 
-    /// The moment when a process of the leader's was killed.
-    fn kill(&self, what: &str) -> Instant {
-        let node = &self.site.nodes[self.leader];
-        let pid = if what == "engine" {
-            node.engine()
+    /// Kills the primary's engine or application, and returns the time of the kill.
+    fn kill(&self, process: &str) -> Instant {
+        let node = &self.site.nodes[self.primary];
+        let pid = if process == "engine" {
+            node.engine_pid()
         } else {
-            node.application()
+            node.application_pid()
         };
-        let pid = pid.unwrap_or_else(|| panic!("no {what} on {}", node.name));
+        let pid = pid.unwrap_or_else(|| panic!("no {process} on {}", node.name));
         let now = Instant::now();
         kill(pid, Signal::KILL);
         now
     }
 
-    /// From an event at the leader until the other node acknowledges.
-    fn moves(
+    /// Returns the time from an event on the primary until the other node's first acknowledgement.
+    fn measure_failover(
         &mut self,
         clients: &Clients,
-        happens: impl FnOnce(&mut Stage) -> Instant,
+        trigger: impl FnOnce(&mut TestCluster) -> Instant,
     ) -> Duration {
-        self.begin(clients);
-        let next = 1 - self.leader;
-        let began = happens(self);
-        clients.wait_by(self.name(next), 1, LIMIT);
-        let first = clients.tally().first[self.name(next)];
-        self.leader = next;
-        first - began
+        self.start_measuring(clients);
+        let next = 1 - self.primary;
+        let started = trigger(self);
+        clients.wait_for_acks_from(self.name(next), 1, LIMIT);
+        let first = clients.stats().first[self.name(next)];
+        self.primary = next;
+        first - started
     }
 
-    /// The longest gap since `begin`, when the leader acknowledges again; nobody else did.
-    fn stall(&self, clients: &Clients) -> Duration {
-        clients.wait_by(self.name(self.leader), OVER, LIMIT);
-        let tally = clients.tally();
+    /// Waits until the primary acknowledges again, and returns the longest gap since
+    /// `start_measuring`. Asserts that the secondary acknowledged nothing.
+    fn measure_stall(&self, clients: &Clients) -> Duration {
+        clients.wait_for_acks_from(self.name(self.primary), ACKS_AFTER_STALL, LIMIT);
+        let stats = clients.stats();
         assert!(
-            !tally.first.contains_key(self.name(1 - self.leader)),
+            !stats.first.contains_key(self.name(1 - self.primary)),
             "the secondary acknowledged"
         );
-        tally.gap
+        stats.longest_gap
     }
 
     fn application_restarts(&mut self, clients: &Clients) -> Duration {
-        self.begin(clients);
+        self.start_measuring(clients);
         self.kill("application");
-        self.stall(clients)
+        self.measure_stall(clients)
     }
 
     fn swap(&mut self, clients: &Clients) -> Duration {
-        self.begin(clients);
-        let (next, began) = (1 - self.leader, Instant::now());
-        self.site.nodes[self.leader].order("swap", json!({}));
-        clients.wait_by(self.name(next), OVER, LIMIT);
-        let gap = clients.tally().gap;
-        self.leader = next;
+        self.start_measuring(clients);
+        let (next, started) = (1 - self.primary, Instant::now());
+        self.site.nodes[self.primary].module_request("swap", json!({}));
+        clients.wait_for_acks_from(self.name(next), ACKS_AFTER_STALL, LIMIT);
+        let gap = clients.stats().longest_gap;
+        self.primary = next;
         self.site.wait_roles(next);
-        self.again = began.elapsed();
+        self.rearm_time = started.elapsed();
         gap
     }
 
     fn secondary_gone(&mut self, clients: &Clients) -> Duration {
-        let second = 1 - self.leader;
-        self.begin(clients);
-        self.site.power_off(second);
-        self.site.nodes[self.leader].wait_phase("Alone", LIMIT);
-        let gap = self.stall(clients);
-        self.site.power_on(second);
+        let secondary = 1 - self.primary;
+        self.start_measuring(clients);
+        self.site.power_off(secondary);
+        self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
+        let gap = self.measure_stall(clients);
+        self.site.power_on(secondary);
         gap
     }
 
     fn secondary_stopped(&mut self, clients: &Clients) -> Duration {
-        let second = 1 - self.leader;
-        self.begin(clients);
-        self.site.nodes[second].order_here("stop");
-        self.site.nodes[second].wait_state("STOP", LIMIT);
-        self.site.nodes[self.leader].wait_phase("Alone", LIMIT);
-        let gap = self.stall(clients);
-        self.site.nodes[second].order_here("start");
+        let secondary = 1 - self.primary;
+        self.start_measuring(clients);
+        self.site.nodes[secondary].local_module_request("stop");
+        self.site.nodes[secondary].wait_state("STOP", LIMIT);
+        self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
+        let gap = self.measure_stall(clients);
+        self.site.nodes[secondary].local_module_request("start");
         gap
     }
 
     fn link_cut(&mut self, clients: &Clients) -> Duration {
-        self.begin(clients);
+        self.start_measuring(clients);
         self.site.cut_between(0, true);
-        self.site.nodes[self.leader].wait_phase("Alone", LIMIT);
-        let gap = self.stall(clients);
+        self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
+        let gap = self.measure_stall(clients);
         self.site.cut_between(0, false);
         gap
     }
 
     fn witness_away(&mut self, clients: &Clients) -> Duration {
-        let second = 1 - self.leader;
+        let secondary = 1 - self.primary;
         self.site.kill_witness();
-        let away =
-            |shown: &serde_json::Value| shown["can_fail_over"]["reason_code"] == "quorum_away";
-        self.site.nodes[self.leader].wait("knowing that the witness is away", LIMIT, away);
-        self.begin(clients);
-        self.site.power_off(second);
-        self.site.nodes[self.leader].wait_phase("Alone", LIMIT);
-        let gap = self.stall(clients);
+        let is_witness_away =
+            |status: &serde_json::Value| status["can_fail_over"]["reason_code"] == "quorum_away";
+        self.site.nodes[self.primary].wait_for_status(
+            "aware that the witness is unreachable",
+            LIMIT,
+            is_witness_away,
+        );
+        self.start_measuring(clients);
+        self.site.power_off(secondary);
+        self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
+        let gap = self.measure_stall(clients);
         self.site.start_witness();
-        self.site.power_on(second);
+        self.site.power_on(secondary);
         gap
     }
 
     fn host_gone(&mut self, clients: &Clients) -> Duration {
-        let gone = self.leader;
-        let took = self.moves(clients, |stage| {
+        let failed = self.primary;
+        let elapsed = self.measure_failover(clients, |cluster| {
             let now = Instant::now();
-            stage.site.power_off(gone);
+            cluster.site.power_off(failed);
             now
         });
-        self.site.power_on(gone);
-        took
+        self.site.power_on(failed);
+        elapsed
     }
 }
 
 const MODULES: usize = 32;
-/// In short.
-const FEW: usize = 4;
+/// The number of modules in a quick run.
+const QUICK_MODULES: usize = 4;
 const TOGETHER_LIMIT: Duration = Duration::from_secs(300);
-const TOGETHER_PATIENCE: Duration = Duration::from_millis(100);
+const TOGETHER_CLIENT_TIMEOUT: Duration = Duration::from_millis(100);
 
-const FIRST: &str = "host gone: the first module writes on the other node";
-const LAST: &str = "host gone: the last module writes on the other node";
-const TOGETHER_AGAIN: &str = "host returns: until all can fail over again";
+const FIRST_MODULE_MOVED: &str = "host gone: the first module writes on the other node";
+const LAST_MODULE_MOVED: &str = "host gone: the last module writes on the other node";
+const TOGETHER_REARM: &str = "host returns: until all can fail over again";
 
-/// See the module.
+/// The `together` benchmark.
 #[derive(Default)]
 pub struct Together {
-    all: Option<(Arc<Lab>, Site, usize)>,
+    cluster: Option<(Arc<Lab>, Site, usize)>,
 }
 
 impl Load for Together {
-    fn about(&self) -> &'static str {
-        "32 modules write, each with an application and an address, and fail over together; no acknowledged write is lost"
+    fn description(&self) -> &'static str {
+        "32 writing modules, each with an application and an address, fail over together; no acknowledged write may be lost"
     }
 
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
                 Metric {
-                    name: FIRST,
+                    name: FIRST_MODULE_MOVED,
                     unit: "s",
                 },
                 Metric {
-                    name: LAST,
+                    name: LAST_MODULE_MOVED,
                     unit: "s",
                 },
                 Metric {
-                    name: TOGETHER_AGAIN,
+                    name: TOGETHER_REARM,
                     unit: "s",
                 },
             ]
@@ -487,51 +510,59 @@ impl Load for Together {
         Needs::CLUSTER
     }
 
-    fn most_rounds(&self) -> u32 {
-        // Registers of the ledger begin anew with the site.
+    fn max_rounds(&self) -> u32 {
+        // The ledger's registers can be reset only by creating a new site.
         1
     }
 
     fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
-        let modules = rig.size(MODULES, FEW);
-        let (lab, site) = many("together", modules, TOGETHER_LIMIT)?;
-        self.all = Some((lab, site, modules));
+        let modules = rig.size(MODULES, QUICK_MODULES);
+        let (lab, site) = start_many_modules("together", modules, TOGETHER_LIMIT)?;
+        self.cluster = Some((lab, site, modules));
         Ok(())
     }
 
     fn run(&mut self, _: &mut Rig, _: Column) -> Result<Readings> {
-        let (lab, site, modules) = self.all.as_mut().context("it was prepared")?;
-        said(lab, || {
+        let (lab, site, modules) = self.cluster.as_mut().context("prepare was not called")?;
+        catch_panic(lab, || {
             let clients: Vec<_> = (0..*modules)
-                .map(|number| site.clients_of(number, TOGETHER_PATIENCE, Duration::ZERO))
+                .map(|number| {
+                    site.start_module_clients(number, TOGETHER_CLIENT_TIMEOUT, Duration::ZERO)
+                })
                 .collect();
             clients
                 .iter()
-                .for_each(|clients| clients.wait_by("a", 20, TOGETHER_LIMIT));
-            clients.iter().for_each(tests::cluster::Clients::mark);
-            let began = Instant::now();
+                .for_each(|clients| clients.wait_for_acks_from("a", 20, TOGETHER_LIMIT));
+            clients
+                .iter()
+                .for_each(tests::cluster::Clients::reset_timing);
+            let started = Instant::now();
             site.power_off(0);
             clients
                 .iter()
-                .for_each(|clients| clients.wait_by("b", 1, TOGETHER_LIMIT));
+                .for_each(|clients| clients.wait_for_acks_from("b", 1, TOGETHER_LIMIT));
             let times = clients
                 .iter()
-                .map(|clients| (clients.tally().first["b"] - began).as_secs_f64());
+                .map(|clients| (clients.stats().first["b"] - started).as_secs_f64());
             let (first, last) = times.fold((f64::MAX, 0.0_f64), |(first, last), time| {
                 (first.min(time), last.max(time))
             });
             let returned = Instant::now();
             site.power_on(0);
-            site.wait_all_on(1);
-            let again = returned.elapsed().as_secs_f64();
+            site.wait_all_primary_on(1);
+            let rearm_seconds = returned.elapsed().as_secs_f64();
             for (number, clients) in clients.into_iter().enumerate() {
-                site.must_hold_of(1, number, &clients.stop());
+                site.assert_module_has_acked_writes(1, number, &clients.stop());
             }
-            Readings::from([(FIRST, first), (LAST, last), (TOGETHER_AGAIN, again)])
+            Readings::from([
+                (FIRST_MODULE_MOVED, first),
+                (LAST_MODULE_MOVED, last),
+                (TOGETHER_REARM, rearm_seconds),
+            ])
         })
     }
 
     fn finish(&mut self) {
-        self.all = None;
+        self.cluster = None;
     }
 }

@@ -1,11 +1,16 @@
-//! Reads and writes of one file. One writer of 4 KiB: the latency of a write, which is what replication costs an application most visibly;
-//! four writers, each to its own file: how much the pair does at once; large writes one after the other: bandwidth. 4 KiB written and
-//! flushed: what a database's commit waits for. Two hosts must flush twice; both replicas lie on one disk here, so the reference is two
-//! flushes of two files on this disk at once, not one. Writes between hosts that are further apart: nothing but the round trip may be
-//! added. Cached reads: they never leave the primary, so replication must not be felt.
+//! Benchmarks of reads and writes on single files.
+//!
+//! - `write4k`: the latency of a 4 KiB write, which is the most visible cost of replication.
+//! - `writers4`: the throughput of four writers, each with its own file.
+//! - `seqwrite`: the bandwidth of large sequential writes.
+//! - `fdatasync`: a 4 KiB write and a flush, as in a database commit. Both hosts must flush and
+//!   both replicas share one disk here, so the reference is two concurrent flushes on that disk.
+//! - `rtt`: writes between distant hosts, where only the round trip may be added.
+//! - `read`: cached reads, which never leave the primary and must be unaffected by replication.
 
 use super::files::{
-    BLOCK, LARGE, Latencies, Numbers, echo_blocks, lay_out, open, rate, write_blocks,
+    BLOCK, LARGE, Latencies, XorShift, create_file, echo_blocks, measure_parallel_rate, open,
+    write_blocks,
 };
 use super::{Load, Needs};
 use crate::options::Column;
@@ -22,15 +27,15 @@ const P50: &str = "write p50";
 const P99: &str = "write p99";
 const SIZE: u64 = 64 << 20;
 
-/// See the module.
+/// The `write4k` benchmark.
 #[derive(Default)]
 pub struct Write4k {
     round: u64,
 }
 
 impl Load for Write4k {
-    fn about(&self) -> &'static str {
-        "random 4 KiB overwrites of a 64 MiB file, one job; raw: the same over the bare wire"
+    fn description(&self) -> &'static str {
+        "random 4 KiB overwrites of a 64 MiB file, one job; raw: the same over a plain TCP echo"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -71,7 +76,7 @@ impl Load for Write4k {
 
     fn needs(&self) -> Needs {
         Needs {
-            wire: true,
+            echo_server: true,
             ..Needs::default()
         }
     }
@@ -82,21 +87,16 @@ impl Load for Write4k {
         } else {
             rig.dir(column).join("file")
         };
-        lay_out(&path, SIZE, BLOCK).map(drop)
+        create_file(&path, SIZE, BLOCK).map(drop)
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         self.round += 1;
         let count = rig.size(20_000, 2_000);
-        let mut numbers = Numbers::new(self.round);
+        let mut rng = XorShift::new(self.round);
         let latencies = match column {
-            Column::Raw => echo_blocks(rig, SIZE, count, &mut numbers)?,
-            _ => write_blocks(
-                &open(&rig.dir(column).join("file"))?,
-                SIZE,
-                count,
-                &mut numbers,
-            )?,
+            Column::Raw => echo_blocks(rig, SIZE, count, &mut rng)?,
+            _ => write_blocks(&open(&rig.dir(column).join("file"))?, SIZE, count, &mut rng)?,
         };
         Ok(Readings::from([
             (P50, latencies.percentile_us(50.0)),
@@ -114,11 +114,11 @@ const RATE: &str = "writes";
 const JOBS: u64 = 4;
 const WRITERS_SIZE: u64 = 16 << 20;
 
-/// See the module.
+/// The `writers4` benchmark.
 pub struct Writers4;
 
 impl Load for Writers4 {
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         "random 4 KiB overwrites, four jobs, a 16 MiB file each"
     }
 
@@ -153,16 +153,22 @@ impl Load for Writers4 {
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
         (0..JOBS).try_for_each(|job| {
-            lay_out(&rig.dir(column).join(job.to_string()), WRITERS_SIZE, BLOCK).map(drop)
+            create_file(&rig.dir(column).join(job.to_string()), WRITERS_SIZE, BLOCK).map(drop)
         })
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let each = rig.size(20_000, 2_000);
+        let ops_per_job = rig.size(20_000, 2_000);
         let dir = rig.dir(column);
-        let per_second = rate(JOBS, each, |job| {
+        let per_second = measure_parallel_rate(JOBS, ops_per_job, |job| {
             let file = open(&dir.join(job.to_string()))?;
-            write_blocks(&file, WRITERS_SIZE, each, &mut Numbers::new(job + 1)).map(drop)
+            write_blocks(
+                &file,
+                WRITERS_SIZE,
+                ops_per_job,
+                &mut XorShift::new(job + 1),
+            )
+            .map(drop)
         })?;
         Ok(Readings::from([(RATE, per_second / 1e3)]))
     }
@@ -171,12 +177,12 @@ impl Load for Writers4 {
 const SEQ_RATE: &str = "1 MiB writes";
 const SEQ_SIZE: u64 = 256 << 20;
 
-/// See the module.
+/// The `seqwrite` benchmark.
 pub struct SeqWrite;
 
 impl Load for SeqWrite {
-    fn about(&self) -> &'static str {
-        "a 256 MiB file overwritten from its start by writes of 1 MiB, without a flush"
+    fn description(&self) -> &'static str {
+        "sequential 1 MiB overwrites of a 256 MiB file, without a flush"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -209,12 +215,12 @@ impl Load for SeqWrite {
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        lay_out(&rig.dir(column).join("file"), SEQ_SIZE, LARGE).map(drop)
+        create_file(&rig.dir(column).join("file"), SEQ_SIZE, LARGE).map(drop)
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         let file = open(&rig.dir(column).join("file"))?;
-        let data = Numbers::new(7).bytes(LARGE);
+        let data = XorShift::new(7).bytes(LARGE);
         let passes = rig.size(2, 1);
         let start = Instant::now();
         for _ in 0..passes {
@@ -228,29 +234,29 @@ impl Load for SeqWrite {
 }
 
 const WRITE: &str = "write p50";
-const ONE: &str = "1 job p50";
-const FOUR: &str = "4 jobs";
+const ONE_JOB: &str = "1 job p50";
+const FOUR_JOBS: &str = "4 jobs";
 const SYNC_SIZE: u64 = 16 << 20;
 
-/// See the module.
+/// The `fdatasync` benchmark.
 #[derive(Default)]
 pub struct Fdatasync {
     round: u64,
 }
 
 impl Load for Fdatasync {
-    fn about(&self) -> &'static str {
-        "4 KiB overwrite + fdatasync; raw: the same on two files in parallel (its `write` is the bare wire)"
+    fn description(&self) -> &'static str {
+        "4 KiB overwrite + fdatasync; raw: the same on two files in parallel (its `write` is a plain TCP echo)"
     }
 
     fn metrics(&self) -> &'static [Metric] {
         &[
             Metric {
-                name: ONE,
+                name: ONE_JOB,
                 unit: "µs",
             },
             Metric {
-                name: FOUR,
+                name: FOUR_JOBS,
                 unit: "kop/s",
             },
             Metric {
@@ -263,8 +269,8 @@ impl Load for Fdatasync {
     fn aims(&self) -> &'static [Aim] {
         &const {
             [
-                Aim::ours(ONE, Reference::To(Column::Raw), Bound::AtMost(1.4)),
-                Aim::ours(FOUR, Reference::To(Column::Raw), Bound::AtLeast(0.5)),
+                Aim::ours(ONE_JOB, Reference::To(Column::Raw), Bound::AtMost(1.4)),
+                Aim::ours(FOUR_JOBS, Reference::To(Column::Raw), Bound::AtLeast(0.5)),
             ]
         }
     }
@@ -283,14 +289,14 @@ impl Load for Fdatasync {
 
     fn needs(&self) -> Needs {
         Needs {
-            wire: true,
+            echo_server: true,
             ..Needs::default()
         }
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        for path in (0..JOBS).flat_map(|job| paths(rig, column, job)) {
-            lay_out(&path, SYNC_SIZE, BLOCK)?;
+        for path in (0..JOBS).flat_map(|job| job_paths(rig, column, job)) {
+            create_file(&path, SYNC_SIZE, BLOCK)?;
         }
         Ok(())
     }
@@ -298,38 +304,41 @@ impl Load for Fdatasync {
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         self.round += 1;
         let count = rig.size(2_000, 200);
-        let mut numbers = Numbers::new(self.round);
+        let mut rng = XorShift::new(self.round);
         let write = match column {
-            Column::Raw => echo_blocks(rig, SYNC_SIZE, count, &mut numbers)?,
+            Column::Raw => echo_blocks(rig, SYNC_SIZE, count, &mut rng)?,
             _ => write_blocks(
-                &open(&paths(rig, column, 0)[0])?,
+                &open(&job_paths(rig, column, 0)[0])?,
                 SYNC_SIZE,
                 count,
-                &mut numbers,
+                &mut rng,
             )?,
         };
-        rig.settle()?;
-        let one = flush_blocks(&paths(rig, column, 0), count, self.round)?;
-        let files: Vec<_> = (0..JOBS).map(|job| paths(rig, column, job)).collect();
-        let four = rate(JOBS, count, |job| {
+        rig.flush_file_system()?;
+        let one = flush_blocks(&job_paths(rig, column, 0), count, self.round)?;
+        let files: Vec<_> = (0..JOBS).map(|job| job_paths(rig, column, job)).collect();
+        let four = measure_parallel_rate(JOBS, count, |job| {
             flush_blocks(&files[job as usize], count, job + 1).map(drop)
         })?;
         Ok(Readings::from([
             (WRITE, write.percentile_us(50.0)),
-            (ONE, one.percentile_us(50.0)),
-            (FOUR, four / 1e3),
+            (ONE_JOB, one.percentile_us(50.0)),
+            (FOUR_JOBS, four / 1e3),
         ]))
     }
 
     fn floor(&self, round: &Round) -> Option<Readings> {
         let (fuse, raw) = (round.get(&Column::Fuse)?, round.get(&Column::Raw)?);
         let write = fuse[WRITE] + raw[WRITE];
-        Some(Readings::from([(WRITE, write), (ONE, write + raw[ONE])]))
+        Some(Readings::from([
+            (WRITE, write),
+            (ONE_JOB, write + raw[ONE_JOB]),
+        ]))
     }
 }
 
-/// The file of a job; two in the raw column.
-fn paths(rig: &Rig, column: Column, job: u64) -> Vec<PathBuf> {
+/// Returns the file of a job, or its two files in the raw column.
+fn job_paths(rig: &Rig, column: Column, job: u64) -> Vec<PathBuf> {
     let name = job.to_string();
     match column {
         Column::Raw => vec![rig.path("raw-a").join(&name), rig.path("raw-b").join(&name)],
@@ -356,35 +365,38 @@ fn flush_each(
     seed: u64,
     mut flush: impl FnMut(&[u8], u64) -> Result<()>,
 ) -> Result<Latencies> {
-    let mut numbers = Numbers::new(seed);
-    let data = numbers.bytes(BLOCK);
+    let mut rng = XorShift::new(seed);
+    let data = rng.bytes(BLOCK);
     let mut latencies = Latencies::new()?;
     for _ in 0..count {
-        let offset = numbers.below(SYNC_SIZE / BLOCK as u64) * BLOCK as u64;
+        let offset = rng.below(SYNC_SIZE / BLOCK as u64) * BLOCK as u64;
         latencies.time(|| flush(&data, offset))?;
     }
     Ok(latencies)
 }
 
-/// Both files at once, the second by a helper.
+/// Writes and flushes both files concurrently, the second in a helper thread.
 fn flush_pairs(first: &File, second: &File, count: u64, seed: u64) -> Result<Latencies> {
-    let (ask, asked) = sync_channel::<u64>(1);
-    let (tell, told) = sync_channel::<Result<()>>(1);
+    let (request_tx, request_rx) = sync_channel::<u64>(1);
+    let (result_tx, result_rx) = sync_channel::<Result<()>>(1);
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            let data = Numbers::new(seed).bytes(BLOCK);
-            for offset in asked {
-                if tell.send(write_and_flush(second, &data, offset)).is_err() {
+            let data = XorShift::new(seed).bytes(BLOCK);
+            for offset in request_rx {
+                if result_tx
+                    .send(write_and_flush(second, &data, offset))
+                    .is_err()
+                {
                     break;
                 }
             }
         });
         let latencies = flush_each(count, seed, |data, offset| {
-            ask.send(offset)?;
+            request_tx.send(offset)?;
             write_and_flush(first, data, offset)?;
-            told.recv()?
+            result_rx.recv()?
         });
-        drop(ask);
+        drop(request_tx);
         latencies
     })
 }
@@ -394,7 +406,7 @@ fn write_and_flush(file: &File, data: &[u8], offset: u64) -> Result<()> {
     Ok(file.sync_data()?)
 }
 
-const AT: [(u64, &str); 4] = [
+const RTT_METRICS: [(u64, &str); 4] = [
     (0, "write p50 at 0 ms"),
     (1, "write p50 at 1 ms"),
     (2, "write p50 at 2 ms"),
@@ -402,23 +414,23 @@ const AT: [(u64, &str); 4] = [
 ];
 const RTT_SIZE: u64 = 16 << 20;
 
-/// See the module.
+/// The `rtt` benchmark.
 #[derive(Default)]
 pub struct Rtt {
     round: u64,
 }
 
 impl Load for Rtt {
-    fn about(&self) -> &'static str {
-        "random 4 KiB overwrites, one job, hosts 0, 1, 2, 5 ms apart; raw: the bare wire through the same relay"
+    fn description(&self) -> &'static str {
+        "random 4 KiB overwrites, one job, with round trips of 0, 1, 2 and 5 ms; raw: a plain TCP echo through the same relay"
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &const { [at(0), at(1), at(2), at(3)] }
+        &const { [rtt_metric(0), rtt_metric(1), rtt_metric(2), rtt_metric(3)] }
     }
 
     fn aims(&self) -> &'static [Aim] {
-        &const { [apart(1), apart(2), apart(3)] }
+        &const { [rtt_target(1), rtt_target(2), rtt_target(3)] }
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -428,7 +440,7 @@ impl Load for Rtt {
     fn needs(&self) -> Needs {
         Needs {
             relay: true,
-            wire: true,
+            echo_server: true,
             ..Needs::default()
         }
     }
@@ -439,23 +451,23 @@ impl Load for Rtt {
         } else {
             rig.dir(column).join("file")
         };
-        lay_out(&path, RTT_SIZE, BLOCK).map(drop)
+        create_file(&path, RTT_SIZE, BLOCK).map(drop)
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         self.round += 1;
         let count = rig.size(500, 50);
         let mut readings = Readings::new();
-        for (round_trip, metric) in AT {
+        for (round_trip, metric) in RTT_METRICS {
             rig.set_round_trip(Duration::from_millis(round_trip));
-            let mut numbers = Numbers::new(self.round);
+            let mut rng = XorShift::new(self.round);
             let latencies = match column {
-                Column::Raw => echo_blocks(rig, RTT_SIZE, count, &mut numbers)?,
+                Column::Raw => echo_blocks(rig, RTT_SIZE, count, &mut rng)?,
                 _ => write_blocks(
                     &open(&rig.dir(column).join("file"))?,
                     RTT_SIZE,
                     count,
-                    &mut numbers,
+                    &mut rng,
                 )?,
             };
             readings.insert(metric, latencies.percentile_us(50.0));
@@ -465,27 +477,31 @@ impl Load for Rtt {
     }
 }
 
-const fn at(index: usize) -> Metric {
+const fn rtt_metric(index: usize) -> Metric {
     Metric {
-        name: AT[index].1,
+        name: RTT_METRICS[index].1,
         unit: "µs",
     }
 }
 
-const fn apart(index: usize) -> Aim {
-    Aim::ours(AT[index].1, Reference::To(Column::Raw), Bound::AtMost(1.1))
+const fn rtt_target(index: usize) -> Aim {
+    Aim::ours(
+        RTT_METRICS[index].1,
+        Reference::To(Column::Raw),
+        Bound::AtMost(1.1),
+    )
 }
 
 const SMALL_RATE: &str = "4 KiB reads";
 const LARGE_RATE: &str = "1 MiB reads";
 const READ_SIZE: u64 = 128 << 20;
 
-/// See the module.
+/// The `read` benchmark.
 pub struct Read;
 
 impl Load for Read {
-    fn about(&self) -> &'static str {
-        "reads of a 128 MiB file that is in the page cache, 4 KiB at random and 1 MiB in order"
+    fn description(&self) -> &'static str {
+        "reads of a 128 MiB file in the page cache: random 4 KiB and sequential 1 MiB"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -523,29 +539,29 @@ impl Load for Read {
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        lay_out(&rig.dir(column).join("file"), READ_SIZE, LARGE).map(drop)
+        create_file(&rig.dir(column).join("file"), READ_SIZE, LARGE).map(drop)
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         let file = open(&rig.dir(column).join("file"))?;
         let mut buffer = vec![0; LARGE];
-        let mut in_order = |passes: u64| -> Result<f64> {
+        let mut read_sequentially = |passes: u64| -> Result<f64> {
             let start = Instant::now();
             for offset in (0..passes).flat_map(|_| (0..READ_SIZE).step_by(LARGE)) {
                 file.read_exact_at(&mut buffer, offset)?;
             }
             Ok((passes * READ_SIZE) as f64 / start.elapsed().as_secs_f64() / 1e6)
         };
-        in_order(1)?; // fills the cache
-        let large = in_order(rig.size(8, 2))?;
+        read_sequentially(1)?; // Warm the cache.
+        let large = read_sequentially(rig.size(8, 2))?;
         let count = rig.size(400_000, 40_000);
-        let mut numbers = Numbers::new(3);
+        let mut rng = XorShift::new(3);
         let mut block = vec![0; BLOCK];
         let start = Instant::now();
         for _ in 0..count {
             file.read_exact_at(
                 &mut block,
-                numbers.below(READ_SIZE / BLOCK as u64) * BLOCK as u64,
+                rng.below(READ_SIZE / BLOCK as u64) * BLOCK as u64,
             )?;
         }
         let small = f64::from(count) / start.elapsed().as_secs_f64() / 1e3;

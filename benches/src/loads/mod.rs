@@ -1,4 +1,4 @@
-//! The loads, those of one kind in a file.
+//! The benchmark workloads, grouped into files by kind.
 
 mod failover;
 mod farm;
@@ -17,43 +17,44 @@ use crate::rig::{Needs, Rig};
 use crate::stats::{Aim, Metric, Readings, Round};
 use anyhow::Result;
 
-/// One bench: the same work in every column.
+/// One benchmark, which runs the same workload in every column (configuration).
 pub trait Load {
-    /// What it measures, in a line.
-    fn about(&self) -> &'static str;
-    /// The figures it gives, in the table's order.
+    /// Returns a one-line description of what it measures.
+    fn description(&self) -> &'static str;
+    /// Returns the metrics that it reports, in table order.
     fn metrics(&self) -> &'static [Metric];
-    /// What the issue asks for.
+    /// Returns the performance targets.
     fn aims(&self) -> &'static [Aim];
-    /// Columns that it can measure.
+    /// Returns the columns that it can measure.
     fn columns(&self) -> &'static [Column];
-    /// What it needs besides directories.
+    /// Returns the resources that it needs in addition to directories.
     fn needs(&self) -> Needs {
         Needs::default()
     }
-    /// Rounds where the command line names no number.
-    fn rounds(&self, _quick: bool) -> u32 {
+    /// Returns the number of rounds to run if the command line specifies none.
+    fn default_rounds(&self, _quick: bool) -> u32 {
         5
     }
-    /// Rounds it makes at most: some are too long, and have no ratio, to be repeated.
-    fn most_rounds(&self) -> u32 {
+    /// Returns the maximum number of rounds. Some benchmarks are too long to repeat and report no
+    /// ratios.
+    fn max_rounds(&self) -> u32 {
         u32::MAX
     }
-    /// Lays out what the work starts from; once for each column, alike in all.
+    /// Creates the initial data. It is called once per column and must do the same in each.
     fn prepare(&mut self, _rig: &mut Rig, _column: Column) -> Result<()> {
         Ok(())
     }
-    /// Does the work once.
+    /// Runs the workload once.
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings>;
-    /// What could not be undercut, from one round's readings of the others.
+    /// Returns the theoretical best values, derived from one round's readings of the other columns.
     fn floor(&self, _round: &Round) -> Option<Readings> {
         None
     }
-    /// Ends what it started, while the rig's engines still run.
+    /// Stops everything that the benchmark started. The rig's engines are still running.
     fn finish(&mut self) {}
 }
 
-/// Every bench by name, in the order of `all`.
+/// Returns every benchmark with its name, in the order in which `all` runs them.
 pub fn all() -> Vec<(&'static str, Box<dyn Load>)> {
     vec![
         ("write4k", Box::new(io::Write4k::default())),
@@ -67,7 +68,10 @@ pub fn all() -> Vec<(&'static str, Box<dyn Load>)> {
         ("sysbench", Box::new(sysbench::Sysbench::default())),
         ("recovery", Box::new(pgbench::Recovery::default())),
         ("rtt", Box::new(io::Rtt::default())),
-        ("rtt-pgbench", Box::new(pgbench::Pgbench::over_distance())),
+        (
+            "rtt-pgbench",
+            Box::new(pgbench::Pgbench::with_network_delay()),
+        ),
         ("memory", Box::new(resources::Memory)),
         ("resources", Box::new(resources::Resources)),
         ("resync", Box::new(resync::Resync)),
@@ -75,7 +79,7 @@ pub fn all() -> Vec<(&'static str, Box<dyn Load>)> {
         ("resync-return", Box::new(resync::Returns)),
         ("resync-sparse", Box::new(resync::Sparse)),
         ("resync-busy", Box::new(resync::Busy::default())),
-        ("resync-first", Box::new(resync_first::First)),
+        ("resync-first", Box::new(resync_first::FirstCopy)),
         ("tracking", Box::new(resources::Tracking)),
         ("verify", Box::new(verify::Verify)),
         ("farm", Box::new(farm::FarmLoad::default())),

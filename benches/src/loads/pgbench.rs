@@ -1,4 +1,5 @@
-//! PostgreSQL with its standard transaction: a whole application, beside its own synchronous replication.
+//! Benchmarks PostgreSQL with pgbench's standard transaction, and compares it with PostgreSQL's own
+//! synchronous replication.
 
 use super::{Load, Needs};
 use crate::options::Column;
@@ -11,8 +12,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const TPS: &str = "transactions";
-/// Round trip in milliseconds, name, clients. PostgreSQL flushes its log for one group at a time: only a single client waits for no other's.
-const AT: [(u64, &str, &str); 6] = [
+/// The cases as (round trip in milliseconds, metric name, clients). PostgreSQL flushes its WAL for
+/// one commit group at a time, so only a single client never waits for another's flush.
+const RTT_CASES: [(u64, &str, &str); 6] = [
     (0, "mean at 0 ms", "4"),
     (1, "mean at 1 ms", "4"),
     (2, "mean at 2 ms", "4"),
@@ -21,35 +23,44 @@ const AT: [(u64, &str, &str); 6] = [
     (5, "one client at 5 ms", "1"),
 ];
 
-/// See the module.
+/// The `pgbench` and `rtt-pgbench` benchmarks.
 #[derive(Default)]
 pub struct Pgbench {
-    distance: bool,
+    with_delay: bool,
     databases: BTreeMap<Column, Database>,
 }
 
 impl Pgbench {
-    /// Through a delaying relay.
-    pub fn over_distance() -> Pgbench {
+    /// Returns the variant that runs through a delaying relay.
+    pub fn with_network_delay() -> Pgbench {
         Pgbench {
-            distance: true,
+            with_delay: true,
             ..Pgbench::default()
         }
     }
 }
 
 impl Load for Pgbench {
-    fn about(&self) -> &'static str {
-        if self.distance {
-            "pgbench as before, mean latency of a transaction, hosts 0, 1, 2, 5 ms apart; floor: fsync at 0 ms + one round trip"
+    fn description(&self) -> &'static str {
+        if self.with_delay {
+            "mean pgbench transaction latency with round trips of 0, 1, 2 and 5 ms; floor: fsync at 0 ms + one round trip"
         } else {
             "pgbench, 4 clients, scale 10; peer: PostgreSQL's own synchronous streaming replication"
         }
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        if self.distance {
-            &const { [at(0), at(1), at(2), at(3), at(4), at(5)] }
+        if self.with_delay {
+            &const {
+                [
+                    rtt_metric(0),
+                    rtt_metric(1),
+                    rtt_metric(2),
+                    rtt_metric(3),
+                    rtt_metric(4),
+                    rtt_metric(5),
+                ]
+            }
         } else {
             &[Metric {
                 name: TPS,
@@ -59,15 +70,15 @@ impl Load for Pgbench {
     }
 
     fn aims(&self) -> &'static [Aim] {
-        if self.distance {
-            &const { [apart(1), apart(2), apart(3), apart(5)] }
+        if self.with_delay {
+            &const { [rtt_target(1), rtt_target(2), rtt_target(3), rtt_target(5)] }
         } else {
-            &NEAR
+            &LAN_TARGETS
         }
     }
 
     fn columns(&self) -> &'static [Column] {
-        if self.distance {
+        if self.with_delay {
             &[Column::Ours, Column::Fsync, Column::Async, Column::Peer]
         } else {
             &[
@@ -84,14 +95,14 @@ impl Load for Pgbench {
 
     fn needs(&self) -> Needs {
         Needs {
-            relay: self.distance,
+            relay: self.with_delay,
             ..Needs::default()
         }
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
         let mut database = Database::start(rig, column)?;
-        database.bench(rig.size(5, 1))?; // fills its caches
+        database.bench(rig.size(5, 1))?; // Warm the caches.
         self.databases.insert(column, database);
         Ok(())
     }
@@ -100,21 +111,23 @@ impl Load for Pgbench {
         let database = self
             .databases
             .get_mut(&column)
-            .context("the database is made in prepare")?;
+            .context("prepare was not called")?;
         database.checkpoint()?;
-        rig.settle()?;
-        if !self.distance {
+        rig.flush_file_system()?;
+        if !self.with_delay {
             return Ok(Readings::from([(
                 TPS,
                 database.bench(rig.size(15, 3))?.tps,
             )]));
         }
         let mut readings = Readings::new();
-        for (round_trip, metric, clients) in AT {
+        for (round_trip, metric, clients) in RTT_CASES {
             rig.set_round_trip(Duration::from_millis(round_trip));
             readings.insert(
                 metric,
-                database.bench_by(clients, rig.size(8, 2))?.latency_ms,
+                database
+                    .bench_with_clients(clients, rig.size(8, 2))?
+                    .latency_ms,
             );
         }
         rig.set_round_trip(Duration::ZERO);
@@ -122,13 +135,16 @@ impl Load for Pgbench {
     }
 
     fn floor(&self, round: &Round) -> Option<Readings> {
-        let near = |clients| {
+        let baseline_latency = |clients| {
             round
                 .get(&Column::Fsync)?
-                .get(AT.iter().find(|at| at.2 == clients)?.1)
+                .get(RTT_CASES.iter().find(|case| case.2 == clients)?.1)
         };
-        AT.into_iter()
-            .map(|(round_trip, metric, clients)| Some((metric, near(clients)? + round_trip as f64)))
+        RTT_CASES
+            .into_iter()
+            .map(|(round_trip, metric, clients)| {
+                Some((metric, baseline_latency(clients)? + round_trip as f64))
+            })
             .collect()
     }
 
@@ -137,7 +153,7 @@ impl Load for Pgbench {
     }
 }
 
-const NEAR: [Aim; 7] = [
+const LAN_TARGETS: [Aim; 7] = [
     Aim::ours(TPS, Reference::To(Column::Peer), Bound::AtLeast(1.1)),
     Aim {
         regimes: &[Regime::AsIs],
@@ -153,35 +169,35 @@ const NEAR: [Aim; 7] = [
     Aim::io_uring(TPS, Column::Fsync, SOCKET_RATE),
 ];
 
-const fn at(index: usize) -> Metric {
+const fn rtt_metric(index: usize) -> Metric {
     Metric {
-        name: AT[index].1,
+        name: RTT_CASES[index].1,
         unit: "ms",
     }
 }
 
-const fn apart(index: usize) -> Aim {
+const fn rtt_target(index: usize) -> Aim {
     Aim::fsync(
-        AT[index].1,
+        RTT_CASES[index].1,
         Reference::To(Column::Floor),
         Bound::AtMost(1.15),
     )
 }
 
-const SERVES: &str = "serves again";
+const RECOVERY_TIME: &str = "serves again";
 
-/// What a takeover after a crash takes most of its time for.
+/// The `recovery` benchmark. WAL replay accounts for most of the time of a failover after a crash.
 #[derive(Default)]
 pub struct Recovery(BTreeMap<Column, Database>);
 
 impl Load for Recovery {
-    fn about(&self) -> &'static str {
-        "PostgreSQL replays 1 GiB of log after a crash, through a mount whose cache is empty"
+    fn description(&self) -> &'static str {
+        "PostgreSQL replays 1 GiB of WAL after a crash, through a mount with a cold cache"
     }
 
     fn metrics(&self) -> &'static [Metric] {
         &[Metric {
-            name: SERVES,
+            name: RECOVERY_TIME,
             unit: "s",
         }]
     }
@@ -189,7 +205,7 @@ impl Load for Recovery {
     fn aims(&self) -> &'static [Aim] {
         &const {
             [Aim::fsync(
-                SERVES,
+                RECOVERY_TIME,
                 Reference::To(Column::Plain),
                 Bound::AtMost(2.0),
             )]
@@ -206,14 +222,11 @@ impl Load for Recovery {
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let database = self
-            .0
-            .get_mut(&column)
-            .context("the database is made in prepare")?;
+        let database = self.0.get_mut(&column).context("prepare was not called")?;
         Ok(Readings::from([(
-            SERVES,
+            RECOVERY_TIME,
             database
-                .recover(rig, column, rig.size(1_000_000, 100_000))?
+                .measure_recovery(rig, column, rig.size(1_000_000, 100_000))?
                 .as_secs_f64(),
         )]))
     }

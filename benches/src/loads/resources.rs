@@ -1,11 +1,17 @@
-//! What replication costs besides time. One replicated 4 KiB write: processor, hand-overs, bytes on the wire and on the disks. How much
-//! memory the engines hold, after work and after having seen very many files. Recording changes: synchronous writes of the dirty log, and
-//! the time of work over very many cold files. A hundred modules that have nothing to do, and how long they take to start: real daemons, a
-//! witness, an application and an address each; the applications themselves do not count.
+//! Benchmarks of the resources that replication uses.
+//!
+//! - `Resources`: CPU time, context switches, network bytes and disk bytes per replicated 4 KiB
+//!   write.
+//! - `Memory`: memory of the engines after writes and after accessing very many files.
+//! - `Tracking`: synchronous writes of the activity log, and its overhead on very many cold files.
+//! - `Idle`: startup time and idle cost of 100 modules, with real daemons, a witness, and an
+//!   application and address per module. The applications are not counted.
 
 use super::Load;
-use super::files::{BLOCK, LARGE, Numbers, lay_out, open, rate, write_blocks};
-use super::resync::{go_cold, lay_tree, path, start_with};
+use super::files::{
+    BLOCK, LARGE, XorShift, create_file, measure_parallel_rate, open, write_blocks,
+};
+use super::resync::{create_tree, drop_caches, restart_pair_with, tree_file_path};
 use super::tree::walk;
 use crate::options::Column;
 use crate::process;
@@ -19,20 +25,20 @@ use std::time::{Duration, Instant};
 use tests::cluster::{Node, Site};
 
 const CPU: &str = "processor, primary";
-const CPU_B: &str = "processor, secondary";
+const CPU_SECONDARY: &str = "processor, secondary";
 const SWITCHES: &str = "context switches, primary";
-const SWITCHES_B: &str = "context switches, secondary";
+const SWITCHES_SECONDARY: &str = "context switches, secondary";
 const WIRE: &str = "bytes on the wire";
 const DISK: &str = "bytes to disk, primary";
-const DISK_B: &str = "bytes to disk, secondary";
+const DISK_SECONDARY: &str = "bytes to disk, secondary";
 const SIZE: u64 = 64 << 20;
 
-/// See the module.
+/// Measures the resources that the engines use per write.
 pub struct Resources;
 
 impl Load for Resources {
-    fn about(&self) -> &'static str {
-        "per random 4 KiB overwrite of one job: what the engines use"
+    fn description(&self) -> &'static str {
+        "resources used by the engines per random 4 KiB overwrite, with one job"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -42,7 +48,7 @@ impl Load for Resources {
                 unit: "µs",
             },
             Metric {
-                name: CPU_B,
+                name: CPU_SECONDARY,
                 unit: "µs",
             },
             Metric {
@@ -50,7 +56,7 @@ impl Load for Resources {
                 unit: "",
             },
             Metric {
-                name: SWITCHES_B,
+                name: SWITCHES_SECONDARY,
                 unit: "",
             },
             Metric {
@@ -62,7 +68,7 @@ impl Load for Resources {
                 unit: "B",
             },
             Metric {
-                name: DISK_B,
+                name: DISK_SECONDARY,
                 unit: "B",
             },
         ]
@@ -77,17 +83,17 @@ impl Load for Resources {
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        lay_out(&rig.dir(column).join("file"), SIZE, BLOCK).map(drop)
+        create_file(&rig.dir(column).join("file"), SIZE, BLOCK).map(drop)
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let (primary, secondary) = pids(rig, column)?;
+        let (primary, secondary) = engine_pids(rig, column)?;
         let count: u64 = rig.size(50_000, 5_000);
         let file = open(&rig.dir(column).join("file"))?;
-        let before = used(rig, primary, secondary)?;
-        write_blocks(&file, SIZE, count, &mut Numbers::new(5))?;
-        file.sync_all()?; // dirty pages of the file count to whoever wrote them
-        let after = used(rig, primary, secondary)?;
+        let before = read_usage(rig, primary, secondary)?;
+        write_blocks(&file, SIZE, count, &mut XorShift::new(5))?;
+        file.sync_all()?; // Include writeback, which is accounted to the process that dirtied the pages.
+        let after = read_usage(rig, primary, secondary)?;
         Ok(after
             .into_iter()
             .map(|(metric, end)| (metric, (end - before[metric]) / count as f64))
@@ -95,50 +101,50 @@ impl Load for Resources {
     }
 }
 
-fn used(rig: &Rig, primary: u32, secondary: Option<u32>) -> Result<Readings> {
-    let mut used = Readings::from([
+fn read_usage(rig: &Rig, primary: u32, secondary: Option<u32>) -> Result<Readings> {
+    let mut usage = Readings::from([
         (CPU, process::cpu_seconds(primary)? * 1e6),
-        (SWITCHES, process::switches(primary)?),
+        (SWITCHES, process::context_switches(primary)?),
         (DISK, process::disk_bytes(primary)?),
         (WIRE, process::wire_bytes(&rig.hosts().a)?),
     ]);
     if let Some(pid) = secondary {
-        used.extend([
-            (CPU_B, process::cpu_seconds(pid)? * 1e6),
-            (SWITCHES_B, process::switches(pid)?),
-            (DISK_B, process::disk_bytes(pid)?),
+        usage.extend([
+            (CPU_SECONDARY, process::cpu_seconds(pid)? * 1e6),
+            (SWITCHES_SECONDARY, process::context_switches(pid)?),
+            (DISK_SECONDARY, process::disk_bytes(pid)?),
         ]);
     }
-    Ok(used)
+    Ok(usage)
 }
 
 const WRITES: &str = "primary after writes";
-const WRITES_B: &str = "secondary after writes";
+const WRITES_SECONDARY: &str = "secondary after writes";
 const FIND: &str = "primary after find";
-const FIND_B: &str = "secondary after find";
+const FIND_SECONDARY: &str = "secondary after find";
 const PEAK: &str = "primary peak";
-const PEAK_B: &str = "secondary peak";
-const LIMIT: Bound = Bound::AtMost(200.0);
+const PEAK_SECONDARY: &str = "secondary peak";
+const MEMORY_BOUND: Bound = Bound::AtMost(200.0);
 const JOBS: u64 = 4;
 const PER_DIRECTORY: u64 = 1_000;
 
-/// See the module.
+/// Measures the resident memory of the engines.
 pub struct Memory;
 
 impl Load for Memory {
-    fn about(&self) -> &'static str {
-        "resident memory of each engine after 4 KiB and 1 MiB writes, after making and finding 500,000 files, and at most"
+    fn description(&self) -> &'static str {
+        "resident memory of each engine after 4 KiB and 1 MiB writes, after creating and listing 500,000 files, and at its peak"
     }
 
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
-                mb(WRITES),
-                mb(WRITES_B),
-                mb(FIND),
-                mb(FIND_B),
-                mb(PEAK),
-                mb(PEAK_B),
+                megabyte_metric(WRITES),
+                megabyte_metric(WRITES_SECONDARY),
+                megabyte_metric(FIND),
+                megabyte_metric(FIND_SECONDARY),
+                megabyte_metric(PEAK),
+                megabyte_metric(PEAK_SECONDARY),
             ]
         }
     }
@@ -146,12 +152,12 @@ impl Load for Memory {
     fn aims(&self) -> &'static [Aim] {
         &const {
             [
-                limit(WRITES),
-                limit(WRITES_B),
-                limit(FIND),
-                limit(FIND_B),
-                limit(PEAK),
-                limit(PEAK_B),
+                memory_aim(WRITES),
+                memory_aim(WRITES_SECONDARY),
+                memory_aim(FIND),
+                memory_aim(FIND_SECONDARY),
+                memory_aim(PEAK),
+                memory_aim(PEAK_SECONDARY),
             ]
         }
     }
@@ -160,37 +166,40 @@ impl Load for Memory {
         &[Column::Fuse, Column::Ours]
     }
 
-    fn most_rounds(&self) -> u32 {
+    fn max_rounds(&self) -> u32 {
         1
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         let dir = rig.dir(column);
-        let (primary, secondary) = pids(rig, column)?;
-        write_some(rig, &dir)?;
-        let mut readings = Readings::from([(WRITES, process::memory(primary)?.now)]);
+        let (primary, secondary) = engine_pids(rig, column)?;
+        write_workload(rig, &dir)?;
+        let mut readings = Readings::from([(WRITES, process::memory(primary)?.current)]);
         if let Some(pid) = secondary {
-            readings.insert(WRITES_B, process::memory(pid)?.now);
+            readings.insert(WRITES_SECONDARY, process::memory(pid)?.current);
         }
         let count = rig.size(500_000, 5_000);
-        make_files(&dir.join("many"), count)?;
+        create_files(&dir.join("many"), count)?;
         let found = walk(&dir.join("many"))?;
         ensure!(
             found == count + count.div_ceil(PER_DIRECTORY),
             "found {found} entries instead of {count} files"
         );
-        for (pid, now, peak) in [(Some(primary), FIND, PEAK), (secondary, FIND_B, PEAK_B)] {
+        for (pid, now, peak) in [
+            (Some(primary), FIND, PEAK),
+            (secondary, FIND_SECONDARY, PEAK_SECONDARY),
+        ] {
             if let Some(pid) = pid {
                 let memory = process::memory(pid)?;
-                readings.extend([(now, memory.now), (peak, memory.peak)]);
+                readings.extend([(now, memory.current), (peak, memory.peak)]);
             }
         }
         Ok(readings)
     }
 }
 
-/// The engines behind a column.
-pub fn pids(rig: &Rig, column: Column) -> Result<(u32, Option<u32>)> {
+/// Returns the PIDs of a column's primary engine and, if it has one, its secondary engine.
+pub fn engine_pids(rig: &Rig, column: Column) -> Result<(u32, Option<u32>)> {
     Ok(match column {
         Column::Fuse => (rig.fuse.as_ref().context("no FUSE mount")?.pid(), None),
         _ => {
@@ -200,18 +209,18 @@ pub fn pids(rig: &Rig, column: Column) -> Result<(u32, Option<u32>)> {
     })
 }
 
-fn write_some(rig: &Rig, dir: &Path) -> Result<()> {
+fn write_workload(rig: &Rig, dir: &Path) -> Result<()> {
     let count = rig.size(50_000, 1_000);
     let size = rig.size(1 << 30, 64 << 20);
-    lay_out(&dir.join("large"), size, LARGE)?;
-    rate(JOBS, count, |job| {
-        let file = lay_out(&dir.join(job.to_string()), 16 << 20, BLOCK)?;
-        write_blocks(&file, 16 << 20, count, &mut Numbers::new(job + 1)).map(drop)
+    create_file(&dir.join("large"), size, LARGE)?;
+    measure_parallel_rate(JOBS, count, |job| {
+        let file = create_file(&dir.join(job.to_string()), 16 << 20, BLOCK)?;
+        write_blocks(&file, 16 << 20, count, &mut XorShift::new(job + 1)).map(drop)
     })
     .map(drop)
 }
 
-fn make_files(root: &Path, count: u64) -> Result<()> {
+fn create_files(root: &Path, count: u64) -> Result<()> {
     for n in 0..count {
         let dir = root.join(format!("{:05}", n / PER_DIRECTORY));
         if n % PER_DIRECTORY == 0 {
@@ -222,16 +231,16 @@ fn make_files(root: &Path, count: u64) -> Result<()> {
     Ok(())
 }
 
-const fn mb(name: &'static str) -> Metric {
+const fn megabyte_metric(name: &'static str) -> Metric {
     Metric { name, unit: "MB" }
 }
 
-const fn limit(metric: &'static str) -> Aim {
-    Aim::ours(metric, Reference::Itself, LIMIT)
+const fn memory_aim(metric: &'static str) -> Aim {
+    Aim::ours(metric, Reference::Itself, MEMORY_BOUND)
 }
 
 const HOT: &str = "log writes per 10,000 hot writes";
-const BIRTHS: &str = "log writes per 10,000 creations";
+const CREATIONS: &str = "log writes per 10,000 creations";
 const CHMOD: &str = "chmod of cold files, to the second time";
 const CHMOD_LOG: &str = "log writes per 10,000 of them";
 const TRACKING_WRITES: &str = "writes into cold files, to the second time";
@@ -239,12 +248,12 @@ const WRITES_LOG: &str = "log writes per 10,000 of these";
 const COUNT: u64 = 10_000;
 const FILES: u64 = 100_000;
 
-/// See the module.
+/// Measures the overhead of the activity log.
 pub struct Tracking;
 
 impl Load for Tracking {
-    fn about(&self) -> &'static str {
-        "the dirty log's synchronous writes; chmod of and writes into 100,000 cold old files, to the same again, when all marks are there"
+    fn description(&self) -> &'static str {
+        "synchronous writes of the activity log; time for chmod of and writes to 100,000 cold files, relative to a second pass when all are marked dirty"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -254,7 +263,7 @@ impl Load for Tracking {
                 unit: "",
             },
             Metric {
-                name: BIRTHS,
+                name: CREATIONS,
                 unit: "",
             },
             Metric {
@@ -280,7 +289,7 @@ impl Load for Tracking {
         &const {
             [
                 Aim::ours(HOT, Reference::Itself, Bound::AtMost(0.0)),
-                Aim::ours(BIRTHS, Reference::Itself, Bound::AtMost(0.0)),
+                Aim::ours(CREATIONS, Reference::Itself, Bound::AtMost(0.0)),
                 Aim::ours(CHMOD, Reference::Itself, Bound::AtMost(1.3)),
                 Aim::ours(TRACKING_WRITES, Reference::Itself, Bound::AtMost(1.3)),
             ]
@@ -291,105 +300,115 @@ impl Load for Tracking {
         &[Column::Ours]
     }
 
-    fn rounds(&self, _: bool) -> u32 {
+    fn default_rounds(&self, _: bool) -> u32 {
         3
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         let (files, count) = (rig.size(FILES, FILES / 100), rig.size(COUNT, COUNT / 10));
-        // Two trees, so that neither kind of work finds the other's marks.
-        start_with(rig, |root| {
+        // Use two trees, so that neither workload finds regions that the other has marked dirty.
+        restart_pair_with(rig, |root| {
             for name in ["modes", "data"] {
                 fs::create_dir(root.join(name))?;
-                lay_tree(&root.join(name), files)?;
+                create_tree(&root.join(name), files)?;
             }
             Ok(())
         })?;
-        rig.pair.as_ref().context("no pair")?.rest(rig)?;
+        rig.pair.as_ref().context("no pair")?.wait_until_idle(rig)?;
         let root = rig.dir(column).join("tree");
-        let per = |log: f64, done: u64| log * COUNT as f64 / done as f64;
+        let normalise = |log: f64, done: u64| log * COUNT as f64 / done as f64;
         let mut readings = Readings::new();
-        let (modes, modes_log) = twice(rig, &root.join("modes"), |root, turn| {
-            chmod(root, files, turn)
+        let (modes, modes_log) = run_cold_and_hot(rig, &root.join("modes"), |root, pass| {
+            chmod_files(root, files, pass)
         })?;
-        readings.extend([(CHMOD, modes), (CHMOD_LOG, per(modes_log, files))]);
-        let (data, data_log) = twice(rig, &root.join("data"), |root, turn| {
-            write(root, files, turn)
+        readings.extend([(CHMOD, modes), (CHMOD_LOG, normalise(modes_log, files))]);
+        let (data, data_log) = run_cold_and_hot(rig, &root.join("data"), |root, pass| {
+            write_files(root, files, pass)
         })?;
-        readings.extend([(TRACKING_WRITES, data), (WRITES_LOG, per(data_log, files))]);
+        readings.extend([
+            (TRACKING_WRITES, data),
+            (WRITES_LOG, normalise(data_log, files)),
+        ]);
         let size = 64 << 20;
-        let file = lay_out(&root.join("hot"), size, BLOCK)?;
-        write_blocks(&file, size, count, &mut Numbers::new(5))?;
-        let (_, log) = logged(rig, || {
-            write_blocks(&file, size, count, &mut Numbers::new(6)).map(drop)
+        let file = create_file(&root.join("hot"), size, BLOCK)?;
+        write_blocks(&file, size, count, &mut XorShift::new(5))?;
+        let (_, log) = measure_log_writes(rig, || {
+            write_blocks(&file, size, count, &mut XorShift::new(6)).map(drop)
         })?;
-        readings.insert(HOT, per(log, count));
+        readings.insert(HOT, normalise(log, count));
         fs::create_dir(root.join("new"))?;
-        create(&root.join("new"), 0, count / 10)?;
-        let (_, log) = logged(rig, || create(&root.join("new"), count, count))?;
-        readings.insert(BIRTHS, per(log, count));
+        create_empty_files(&root.join("new"), 0, count / 10)?;
+        let (_, log) =
+            measure_log_writes(rig, || create_empty_files(&root.join("new"), count, count))?;
+        readings.insert(CREATIONS, normalise(log, count));
         Ok(readings)
     }
 }
 
-/// Time and synchronous writes of the log that `work` took.
-fn logged(rig: &Rig, work: impl FnOnce() -> Result<()>) -> Result<(f64, f64)> {
+/// Runs `work` and returns its duration in seconds and the number of synchronous activity log
+/// writes.
+fn measure_log_writes(rig: &Rig, work: impl FnOnce() -> Result<()>) -> Result<(f64, f64)> {
     let before = log_writes(rig)?;
     let start = Instant::now();
     work()?;
-    let took = start.elapsed().as_secs_f64();
-    Ok((took, log_writes(rig)? - before))
+    let elapsed = start.elapsed().as_secs_f64();
+    Ok((elapsed, log_writes(rig)? - before))
 }
 
 fn log_writes(rig: &Rig) -> Result<f64> {
     let counters = rig.pair.as_ref().context("no pair")?.counters(rig)?;
     counters["dirty_log_flushes"]
         .as_f64()
-        .context("status has no writes of the dirty log")
+        .context("the status lacks the activity log write counter")
 }
 
-/// The work where nothing is marked, then again where everything is: the same but for the tracking. Gives the ratio
-/// of the times and the log's writes of the first.
-fn twice(rig: &Rig, root: &Path, work: impl Fn(&Path, u8) -> Result<()>) -> Result<(f64, f64)> {
-    go_cold(rig)?;
-    walk(root)?; // both times find names and attributes in memory
-    let (cold, log) = logged(rig, || work(root, 0))?;
-    let (hot, _) = logged(rig, || work(root, 1))?;
+/// Runs `work` twice: with nothing marked dirty, and then with everything marked. The two passes
+/// differ only in the tracking overhead. Returns the ratio of their durations and the log writes of
+/// the first pass.
+fn run_cold_and_hot(
+    rig: &Rig,
+    root: &Path,
+    work: impl Fn(&Path, u8) -> Result<()>,
+) -> Result<(f64, f64)> {
+    drop_caches(rig)?;
+    walk(root)?; // Cache names and attributes for both passes.
+    let (cold, log) = measure_log_writes(rig, || work(root, 0))?;
+    let (hot, _) = measure_log_writes(rig, || work(root, 1))?;
     Ok((cold / hot, log))
 }
 
-fn chmod(root: &Path, files: u64, turn: u8) -> Result<()> {
-    let mode = if turn == 0 { 0o600 } else { 0o640 };
+fn chmod_files(root: &Path, files: u64, pass: u8) -> Result<()> {
+    let mode = if pass == 0 { 0o600 } else { 0o640 };
     (0..files).try_for_each(|n| {
         Ok(fs::set_permissions(
-            path(root, n),
+            tree_file_path(root, n),
             Permissions::from_mode(mode),
         )?)
     })
 }
 
-fn write(root: &Path, files: u64, turn: u8) -> Result<()> {
-    let data = [turn; 512];
+fn write_files(root: &Path, files: u64, pass: u8) -> Result<()> {
+    let data = [pass; 512];
     (0..files).try_for_each(|n| {
         Ok(OpenOptions::new()
             .write(true)
-            .open(path(root, n))?
+            .open(tree_file_path(root, n))?
             .write_all_at(&data, 512)?)
     })
 }
 
-fn create(dir: &Path, from: u64, count: u64) -> Result<()> {
+fn create_empty_files(dir: &Path, from: u64, count: u64) -> Result<()> {
     (from..from + count).try_for_each(|n| Ok(File::create_new(dir.join(n.to_string())).map(drop)?))
 }
 
 const MODULES: usize = 100;
-/// In short.
-const FEW: usize = 20;
-/// For all of them to come up, on whatever machine.
-const IDLE_LIMIT: Duration = Duration::from_secs(600);
-/// After a start: resyncs, checkpoints and what else is done once.
-const SETTLE: Duration = Duration::from_secs(40);
-const LOOK: Duration = Duration::from_secs(20);
+/// The number of modules with `--quick`.
+const QUICK_MODULES: usize = 20;
+/// The timeout for all modules to start, even on a slow machine.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time for one-off work after a start, such as resyncs and checkpoints, to finish.
+const SETTLE_TIME: Duration = Duration::from_secs(40);
+const SAMPLE_TIME: Duration = Duration::from_secs(20);
 
 const SERVE: &str = "both hosts boot: until all modules serve";
 const PAGES: &str = "daemon with 20 open pages of the console, percent of one core";
@@ -409,15 +428,15 @@ const IDLE_SWITCHES: [&str; 2] = [
 ];
 const MEMORY: [&str; 2] = ["primaries' node, memory", "secondaries' node, memory"];
 
-/// See the module.
+/// Measures the startup time and idle cost of many modules.
 #[derive(Default)]
 pub struct Idle {
     site: Option<Site>,
 }
 
 impl Load for Idle {
-    fn about(&self) -> &'static str {
-        "100 mirror modules on a pair with nothing to do: start, processor and memory of daemon and engines"
+    fn description(&self) -> &'static str {
+        "100 idle mirror modules on a pair: startup time, and CPU and memory use of the daemon and engines"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -447,8 +466,8 @@ impl Load for Idle {
                     name: PAGES,
                     unit: "%",
                 },
-                mb(PAGES_MEMORY[0]),
-                mb(PAGES_MEMORY[1]),
+                megabyte_metric(PAGES_MEMORY[0]),
+                megabyte_metric(PAGES_MEMORY[1]),
                 Metric {
                     name: IDLE_SWITCHES[0],
                     unit: "/s",
@@ -488,57 +507,67 @@ impl Load for Idle {
         Needs::CLUSTER
     }
 
-    fn most_rounds(&self) -> u32 {
+    fn max_rounds(&self) -> u32 {
         1
     }
 
     fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
-        let (_, site) = super::failover::many("idle", rig.size(MODULES, FEW), IDLE_LIMIT)?;
+        let (_, site) = super::failover::start_many_modules(
+            "idle",
+            rig.size(MODULES, QUICK_MODULES),
+            START_TIMEOUT,
+        )?;
         self.site = Some(site);
         Ok(())
     }
 
     fn run(&mut self, rig: &mut Rig, _: Column) -> Result<Readings> {
-        let site = self.site.as_mut().context("it was prepared")?;
+        let site = self.site.as_mut().context("the site was not prepared")?;
         let mut readings = Readings::new();
-        for which in 0..2 {
-            site.power_off(which);
+        for index in 0..2 {
+            site.power_off(index);
         }
-        for which in 0..2 {
-            site.boot(which);
+        for index in 0..2 {
+            site.boot(index);
         }
-        let began = Instant::now();
+        let started = Instant::now();
         site.start_daemons();
-        site.wait_all("serving", IDLE_LIMIT, |_| true);
-        readings.insert(SERVE, began.elapsed().as_secs_f64());
-        site.wait_all("able to fail over", IDLE_LIMIT, |shown| {
-            shown["can_fail_over"]["now"] == true
+        site.wait_all_modules("serving", START_TIMEOUT, |_| true);
+        readings.insert(SERVE, started.elapsed().as_secs_f64());
+        site.wait_all_modules("able to fail over", START_TIMEOUT, |status| {
+            status["can_fail_over"]["now"] == true
         });
-        readings.insert(READY, began.elapsed().as_secs_f64());
-        std::thread::sleep(rig.size(SETTLE, SETTLE / 8));
-        let pids = [0, 1].map(|which| ours(&site.nodes[which]));
-        let before = [idle_used(&pids[0])?, idle_used(&pids[1])?];
-        let daemon = site.nodes[0].daemon().context("the daemon has ended")? as u32;
-        let (alone, looked) = (process::cpu_seconds(daemon)?, Instant::now());
-        std::thread::sleep(rig.size(LOOK, LOOK / 2));
-        let time = looked.elapsed().as_secs_f64();
+        readings.insert(READY, started.elapsed().as_secs_f64());
+        std::thread::sleep(rig.size(SETTLE_TIME, SETTLE_TIME / 8));
+        let pids = [0, 1].map(|index| product_pids(&site.nodes[index]));
+        let before = [read_idle_usage(&pids[0])?, read_idle_usage(&pids[1])?];
+        let daemon = site.nodes[0]
+            .daemon_pid()
+            .context("the daemon has exited")? as u32;
+        let (cpu_before, sample_start) = (process::cpu_seconds(daemon)?, Instant::now());
+        std::thread::sleep(rig.size(SAMPLE_TIME, SAMPLE_TIME / 2));
+        let time = sample_start.elapsed().as_secs_f64();
         readings.insert(
             NO_PAGES,
-            (process::cpu_seconds(daemon)? - alone) / time * 100.0,
+            (process::cpu_seconds(daemon)? - cpu_before) / time * 100.0,
         );
-        for which in 0..2 {
-            let after = idle_used(&pids[which])?;
-            readings.insert(BUSY[which], (after.0 - before[which].0) / time * 100.0);
-            readings.insert(IDLE_SWITCHES[which], (after.1 - before[which].1) / time);
+        for index in 0..2 {
+            let after = read_idle_usage(&pids[index])?;
+            readings.insert(BUSY[index], (after.0 - before[index].0) / time * 100.0);
+            readings.insert(IDLE_SWITCHES[index], (after.1 - before[index].1) / time);
             readings.insert(
-                MEMORY[which],
-                pids[which]
+                MEMORY[index],
+                pids[index]
                     .iter()
-                    .map(|&pid| process::proportional(pid))
+                    .map(|&pid| process::proportional_memory(pid))
                     .sum::<Result<f64>>()?,
             );
         }
-        readings.extend(with_open_pages(&site.nodes[0], daemon, rig.pages_time())?);
+        readings.extend(measure_console_load(
+            &site.nodes[0],
+            daemon,
+            rig.console_duration(),
+        )?);
         Ok(readings)
     }
 
@@ -547,16 +576,16 @@ impl Load for Idle {
     }
 }
 
-/// What the daemon takes while 20 clients ask it as the console's page does, for `time`.
-fn with_open_pages(node: &Node, daemon: u32, time: Duration) -> Result<Readings> {
+/// Measures the daemon's CPU and memory use while 20 clients poll it like console pages for `time`.
+fn measure_console_load(node: &Node, daemon: u32, time: Duration) -> Result<Readings> {
     use serde_json::{Value, from_str, json};
-    let link: Value = from_str(&node.operate(["--json", "console"]))?;
-    let (base, word) = link["url"]
+    let link: Value = from_str(&node.run_cli(["--json", "console"]))?;
+    let (base, link_token) = link["url"]
         .as_str()
         .and_then(|url| url.split_once("/#"))
         .context("no link to the console")?;
     let host = &node.host;
-    let ask = |option, value: &str, path: &str| {
+    let request = |option, value: &str, path: &str| {
         from_str::<Value>(&host.run([
             "curl",
             "-skfm20",
@@ -565,45 +594,45 @@ fn with_open_pages(node: &Node, daemon: u32, time: Duration) -> Result<Readings>
             &format!("{base}/api/v1/{path}"),
         ]))
     };
-    let log_in = |words: &Value| -> Result<String> {
-        let login = ask("-d", &words.to_string(), "login")?;
+    let log_in = |credentials: &Value| -> Result<String> {
+        let login = request("-d", &credentials.to_string(), "login")?;
         Ok(format!(
             "Authorization: Bearer {}",
             login["token"].as_str().context("no token")?
         ))
     };
-    // A login by a link ends after an hour.
-    let user = json!({ "name": "pages", "password": word });
+    // A session from a login link expires after an hour, so create a user.
+    let user = json!({ "name": "pages", "password": link_token });
     host.run([
         "curl",
         "-skfm20",
         "-H",
-        &log_in(&json!({ "link": word }))?,
+        &log_in(&json!({ "link": link_token }))?,
         "-d",
         &user.to_string(),
         &format!("{base}/api/v1/users"),
     ]);
     let bearer = log_in(&user)?;
-    let memory = process::memory(daemon)?.now;
-    let (before, began) = (process::cpu_seconds(daemon)?, Instant::now());
-    super::files::rate(20, 1, |_| {
+    let memory = process::memory(daemon)?.current;
+    let (before, started) = (process::cpu_seconds(daemon)?, Instant::now());
+    super::files::measure_parallel_rate(20, 1, |_| {
         let mut number = json!(0);
-        while began.elapsed() < time {
-            number = ask("-H", &bearer, &format!("status?after={number}"))?["number"].take();
+        while started.elapsed() < time {
+            number = request("-H", &bearer, &format!("status?after={number}"))?["number"].take();
         }
         Ok(())
     })?;
-    let busy = (process::cpu_seconds(daemon)? - before) / began.elapsed().as_secs_f64() * 100.0;
+    let busy = (process::cpu_seconds(daemon)? - before) / started.elapsed().as_secs_f64() * 100.0;
     Ok(Readings::from([
         (PAGES, busy),
         (PAGES_MEMORY[0], memory),
-        (PAGES_MEMORY[1], process::memory(daemon)?.now),
+        (PAGES_MEMORY[1], process::memory(daemon)?.current),
     ]))
 }
 
-/// The daemon of a node, its engines and their writeback helpers.
-fn ours(node: &Node) -> Vec<u32> {
-    let ours = |line: &str| {
+/// Returns the PIDs of a node's daemon, its engines and their writeback helpers.
+fn product_pids(node: &Node) -> Vec<u32> {
+    let is_product = |line: &str| {
         [" daemon ", " engine ", " writeback periodic"]
             .iter()
             .any(|command| line.contains(command))
@@ -611,18 +640,18 @@ fn ours(node: &Node) -> Vec<u32> {
     node.host
         .processes()
         .into_iter()
-        .filter(|(_, line)| ours(line))
+        .filter(|(_, line)| is_product(line))
         .filter_map(|(pid, _)| u32::try_from(pid).ok())
         .collect()
 }
 
-/// Seconds of processor time, context switches.
-fn idle_used(pids: &[u32]) -> Result<(f64, f64)> {
-    let gone = "a daemon or an engine has ended while nothing happened";
+/// Returns the total CPU time in seconds and the total number of context switches.
+fn read_idle_usage(pids: &[u32]) -> Result<(f64, f64)> {
+    let exit_message = "a daemon or an engine exited while idle";
     pids.iter().try_fold((0.0, 0.0), |sum, &pid| {
         Ok((
-            sum.0 + process::cpu_of_threads(pid).context(gone)?,
-            sum.1 + process::switches(pid).context(gone)?,
+            sum.0 + process::precise_cpu_seconds(pid).context(exit_message)?,
+            sum.1 + process::context_switches(pid).context(exit_message)?,
         ))
     })
 }

@@ -1,10 +1,16 @@
-//! What a secondary costs that comes back, when little was changed in a tree of few or of very many files. Renaming while it is away: a
-//! directory of very many files, and a very large file. The ways back: after its clean stop, after its reboot, after the primary was cut
-//! while alone. A sparse file far larger than any disk, changed at scattered places; and what the rate of real change on this machine means
-//! for a terabyte. What an application gets while a resync runs.
+//! Benchmarks of the resync after a secondary returns.
+//!
+//! - `Resync`: few changes in trees of different sizes.
+//! - `Rename`: a very large directory and a very large file are renamed while the secondary is
+//!   down.
+//! - `Returns`: the return after a clean stop, after a reboot, and after the degraded primary
+//!   crashed.
+//! - `Sparse`: scattered changes in a sparse file far larger than any disk, and the time to resync
+//!   1 TB, extrapolated from this machine's rate.
+//! - `Busy`: application throughput during a resync.
 
 use super::Load;
-use super::files::{BLOCK, LARGE, Numbers, lay_out, open};
+use super::files::{BLOCK, LARGE, XorShift, create_file, open};
 use crate::options::Column;
 use crate::postgres::Database;
 use crate::process;
@@ -17,7 +23,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Files in the trees, with the names of their figures; the quick ones have a hundredth.
+/// The number of files in each tree, with the names of its metrics. `--quick` uses a hundredth of
+/// the files.
 const TREES: [(u64, &str, &str); 3] = [
     (
         10_000,
@@ -36,19 +43,19 @@ const TREES: [(u64, &str, &str); 3] = [
     ),
 ];
 const CHANGED: u64 = 1_000;
-const FLAT: &str = "time of the largest tree to the smallest";
+const SCALING_RATIO: &str = "time of the largest tree to the smallest";
 const PEAK: &str = "primary, memory at most";
-const PEAK_B: &str = "secondary, memory at most";
+const PEAK_SECONDARY: &str = "secondary, memory at most";
 const PER_DIRECTORY: u64 = 1_000;
-/// Returns of the secondary per tree; the middle one counts.
-const TIMES: usize = 3;
+/// The number of resyncs per tree. The median is reported.
+const REPETITIONS: usize = 3;
 
-/// See the module.
+/// Measures how the resync time depends on the size of the tree.
 pub struct Resync;
 
 impl Load for Resync {
-    fn about(&self) -> &'static str {
-        "1,000 of many files of 4 KiB are written over while the secondary is away; it returns. Largest tree without --quick only"
+    fn description(&self) -> &'static str {
+        "resync after 1,000 of many 4 KiB files were overwritten while the secondary was down; --quick omits the largest tree"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -79,7 +86,7 @@ impl Load for Resync {
                     unit: "B",
                 },
                 Metric {
-                    name: FLAT,
+                    name: SCALING_RATIO,
                     unit: "",
                 },
                 Metric {
@@ -87,7 +94,7 @@ impl Load for Resync {
                     unit: "MB",
                 },
                 Metric {
-                    name: PEAK_B,
+                    name: PEAK_SECONDARY,
                     unit: "MB",
                 },
             ]
@@ -103,9 +110,9 @@ impl Load for Resync {
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
                 ),
-                Aim::ours(FLAT, Reference::Itself, Bound::AtMost(1.2)),
+                Aim::ours(SCALING_RATIO, Reference::Itself, Bound::AtMost(1.2)),
                 Aim::ours(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Aim::ours(PEAK_B, Reference::Itself, Bound::AtMost(250.0)),
+                Aim::ours(PEAK_SECONDARY, Reference::Itself, Bound::AtMost(250.0)),
             ]
         }
     }
@@ -114,7 +121,7 @@ impl Load for Resync {
         &[Column::Ours]
     }
 
-    fn most_rounds(&self) -> u32 {
+    fn max_rounds(&self) -> u32 {
         1
     }
 
@@ -128,93 +135,100 @@ impl Load for Resync {
         let mut peaks = [0.0_f64; 2];
         for (files, time, wire) in trees {
             let files = rig.size(*files, files / 100);
-            start_with(rig, |root| lay_tree(root, files).map(drop))?;
+            restart_pair_with(rig, |root| create_tree(root, files).map(drop))?;
             let root = rig.dir(column).join("tree");
             let mut results = Vec::new();
-            for turn in 0..TIMES {
-                let change = |root: &Path| change_some(root, files, changed, turn as u64 + 1);
-                results.push(away(rig, &root, change)?);
+            for iteration in 0..REPETITIONS {
+                let change = |root: &Path| {
+                    overwrite_random_files(root, files, changed, iteration as u64 + 1)
+                };
+                results.push(measure_resync(rig, &root, change)?);
                 rig.check(column)?;
             }
             results.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
-            let middle = &results[TIMES / 2];
-            readings.extend([(*time, middle.seconds), (*wire, middle.wire)]);
-            times.push(middle.seconds);
+            let median = &results[REPETITIONS / 2];
+            readings.extend([(*time, median.seconds), (*wire, median.wire_bytes)]);
+            times.push(median.seconds);
             let pair = rig.pair.as_ref().context("no pair")?;
-            for (peak, now) in peaks.iter_mut().zip(pair.peaks()?) {
+            for (peak, now) in peaks.iter_mut().zip(pair.peak_memory()?) {
                 *peak = peak.max(now);
             }
         }
         if let (Some(first), Some(last)) = (times.first(), times.last()) {
-            readings.insert(FLAT, last / first);
+            readings.insert(SCALING_RATIO, last / first);
         }
-        readings.extend([(PEAK, peaks[0]), (PEAK_B, peaks[1])]);
+        readings.extend([(PEAK, peaks[0]), (PEAK_SECONDARY, peaks[1])]);
         Ok(readings)
     }
 }
 
-/// What one return of the secondary cost.
-pub struct Cost {
-    /// From the connection until in sync.
+/// The cost of one resync.
+pub struct ResyncCost {
+    /// The time from connecting until in sync.
     pub seconds: f64,
-    /// Bytes sent and received, since the secondary was started.
-    pub wire: f64,
+    /// The bytes sent and received since the secondary was started.
+    pub wire_bytes: f64,
 }
 
-/// Begins again with a tree that `lay` makes in a directory of its own before anything is mounted.
-pub fn start_with(rig: &mut Rig, lay: impl Fn(&Path) -> Result<()>) -> Result<()> {
+/// Restarts the pair from scratch, with a tree that `populate` creates before anything is mounted.
+pub fn restart_pair_with(rig: &mut Rig, populate: impl Fn(&Path) -> Result<()>) -> Result<()> {
     rig.pair = None;
-    Pair::forget_replica(rig)?;
+    Pair::reset_replica(rig)?;
     let root = rig.dir(Column::Ours).join("tree");
     if root.exists() {
         fs::remove_dir_all(&root)?;
     }
     fs::create_dir(&root)?;
-    lay(&root)?;
-    rig.settle()?;
+    populate(&root)?;
+    rig.flush_file_system()?;
     rig.pair = Some(Pair::start(rig, OURS)?);
     Ok(())
 }
 
-/// The secondary is lost, `change` happens, it returns.
-pub fn away(rig: &mut Rig, root: &Path, change: impl Fn(&Path) -> Result<()>) -> Result<Cost> {
+/// Kills the secondary, applies `change`, restarts the secondary and measures the resync.
+pub fn measure_resync(
+    rig: &mut Rig,
+    root: &Path,
+    change: impl Fn(&Path) -> Result<()>,
+) -> Result<ResyncCost> {
     let mut pair = rig.pair.take().context("no pair")?;
-    pair.rest(rig)?;
-    pair.lose_secondary()?;
+    pair.wait_until_idle(rig)?;
+    pair.kill_secondary()?;
     change(root)?;
-    go_cold(rig)?;
+    drop_caches(rig)?;
     let before = process::wire_bytes(&rig.hosts().a)?;
-    let took = pair.secondary_returns(rig)?;
-    let wire = process::wire_bytes(&rig.hosts().a)? - before;
+    let elapsed = pair.restart_secondary(rig)?;
+    let wire_bytes = process::wire_bytes(&rig.hosts().a)? - before;
     rig.pair = Some(pair);
-    Ok(Cost {
-        seconds: took.as_secs_f64(),
-        wire,
+    Ok(ResyncCost {
+        seconds: elapsed.as_secs_f64(),
+        wire_bytes,
     })
 }
 
-/// Nothing is read from memory afterwards that a rebooted machine would have to read from its disk.
-pub fn go_cold(rig: &Rig) -> Result<()> {
-    rig.settle()?;
-    if rig.quick() {
+/// Drops the page cache, so that later reads hit the disk as they would after a reboot. With
+/// `--quick`, only flushes.
+pub fn drop_caches(rig: &Rig) -> Result<()> {
+    rig.flush_file_system()?;
+    if rig.is_quick() {
         return Ok(());
     }
     fs::write("/proc/sys/vm/drop_caches", "3").context("cannot drop the caches")
 }
 
-/// Where [`lay_tree`] puts file `n`.
-pub fn path(root: &Path, n: u64) -> PathBuf {
+/// Returns the path of file `n` in a tree made by [`create_tree`].
+pub fn tree_file_path(root: &Path, n: u64) -> PathBuf {
     root.join(format!("{:05}/{n:07}", n / PER_DIRECTORY))
 }
 
-/// `count` files of one block each, 1,000 in a directory; gives the bytes in them.
-pub fn lay_tree(root: &Path, count: u64) -> Result<u64> {
-    let mut numbers = Numbers::new(3);
-    let block = numbers.bytes(BLOCK);
+/// Creates `count` files of one block each, 1,000 per directory. Returns their total size in bytes.
+pub fn create_tree(root: &Path, count: u64) -> Result<u64> {
+    let mut rng = XorShift::new(3);
+    let block = rng.bytes(BLOCK);
     for n in 0..count {
-        let path = path(root, n);
+        let path = tree_file_path(root, n);
         if n % PER_DIRECTORY == 0 {
-            fs::create_dir_all(path.parent().context("a file has a directory")?)?;
+            fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
         }
         let file = File::create_new(&path)?;
         file.write_all_at(&block, 0)?;
@@ -223,14 +237,14 @@ pub fn lay_tree(root: &Path, count: u64) -> Result<u64> {
     Ok(count * BLOCK as u64)
 }
 
-/// Writes over `changed` of them, chosen by chance.
-pub fn change_some(root: &Path, count: u64, changed: u64, seed: u64) -> Result<()> {
-    let mut numbers = Numbers::new(seed);
+/// Overwrites `changed` randomly chosen files of such a tree.
+pub fn overwrite_random_files(root: &Path, count: u64, changed: u64, seed: u64) -> Result<()> {
+    let mut rng = XorShift::new(seed);
     for _ in 0..changed {
         let file = OpenOptions::new()
             .write(true)
-            .open(path(root, numbers.below(count)))?;
-        let block = numbers.bytes(BLOCK);
+            .open(tree_file_path(root, rng.below(count)))?;
+        let block = rng.bytes(BLOCK);
         file.write_all_at(&block, 0)?;
     }
     Ok(())
@@ -242,12 +256,12 @@ const FILE: &str = "file: until in sync";
 const FILE_WIRE: &str = "file: on the wire";
 const FILES: u64 = 100_000;
 
-/// See the module.
+/// Measures the resync after renames.
 pub struct Rename;
 
 impl Load for Rename {
-    fn about(&self) -> &'static str {
-        "a directory of 100,000 files, and a file of 10 GiB, are renamed while the secondary is away; it returns"
+    fn description(&self) -> &'static str {
+        "resync after a directory of 100,000 files and a 10 GiB file were renamed while the secondary was down"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -294,23 +308,23 @@ impl Load for Rename {
         &[Column::Ours]
     }
 
-    fn most_rounds(&self) -> u32 {
+    fn max_rounds(&self) -> u32 {
         1
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
         let (files, size) = (rig.size(FILES, FILES / 100), rig.size(10 << 30, 64 << 20));
-        start_with(rig, |root| {
+        restart_pair_with(rig, |root| {
             fs::create_dir_all(root.join("here/many"))?;
             fs::create_dir(root.join("there"))?;
-            lay_tree(&root.join("here/many"), files)?;
-            lay_out(&root.join("here/large"), size, LARGE).map(drop)
+            create_tree(&root.join("here/many"), files)?;
+            create_file(&root.join("here/large"), size, LARGE).map(drop)
         })?;
         let root = rig.dir(column).join("tree");
-        let directory = away(rig, &root, |root| {
+        let directory = measure_resync(rig, &root, |root| {
             Ok(fs::rename(root.join("here/many"), root.join("there/many"))?)
         })?;
-        let file = away(rig, &root, |root| {
+        let file = measure_resync(rig, &root, |root| {
             Ok(fs::rename(
                 root.join("here/large"),
                 root.join("there/renamed"),
@@ -318,27 +332,28 @@ impl Load for Rename {
         })?;
         Ok(Readings::from([
             (DIRECTORY, directory.seconds),
-            (DIRECTORY_WIRE, directory.wire),
+            (DIRECTORY_WIRE, directory.wire_bytes),
             (FILE, file.seconds),
-            (FILE_WIRE, file.wire),
+            (FILE_WIRE, file.wire_bytes),
         ]))
     }
 }
 
 const STOPPED: &str = "secondary stopped: until in sync";
 const REBOOTED: &str = "secondary rebooted: until in sync";
-const CUT: &str = "primary cut: until in sync";
+const PRIMARY_CRASHED: &str = "primary cut: until in sync";
 const WIRE: &str = "on the wire, at most";
 const RETURN_FILES: u64 = 1_000_000;
-/// What a new boot changes, for every program of this bench's namespaces.
-const BOOT: &str = "/proc/sys/kernel/random/boot_id";
+/// The kernel's boot ID. Mounting over it simulates a reboot for all programs in the benchmark's
+/// namespaces.
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
-/// See the module.
+/// Measures the resync after different kinds of outage.
 pub struct Returns;
 
 impl Load for Returns {
-    fn about(&self) -> &'static str {
-        "1,000 of 1,000,000 files of 4 KiB are written over while alone, caches are cold; then the pair is whole again"
+    fn description(&self) -> &'static str {
+        "resync with cold caches after 1,000 of 1,000,000 files of 4 KiB were overwritten while degraded"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -352,7 +367,7 @@ impl Load for Returns {
                 unit: "s",
             },
             Metric {
-                name: CUT,
+                name: PRIMARY_CRASHED,
                 unit: "s",
             },
             Metric {
@@ -367,7 +382,7 @@ impl Load for Returns {
             [
                 Aim::ours(STOPPED, Reference::Itself, Bound::AtMost(2.0)),
                 Aim::ours(REBOOTED, Reference::Itself, Bound::AtMost(4.0)),
-                Aim::ours(CUT, Reference::Itself, Bound::AtMost(4.0)),
+                Aim::ours(PRIMARY_CRASHED, Reference::Itself, Bound::AtMost(4.0)),
                 Aim::ours(
                     WIRE,
                     Reference::Itself,
@@ -383,7 +398,7 @@ impl Load for Returns {
 
     fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
         let files = rig.size(RETURN_FILES, RETURN_FILES / 100);
-        start_with(rig, |root| lay_tree(root, files).map(drop))
+        restart_pair_with(rig, |root| create_tree(root, files).map(drop))
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
@@ -393,69 +408,70 @@ impl Load for Returns {
             rig.size(CHANGED, CHANGED / 10),
         );
         let mut readings = Readings::new();
-        let mut most = 0.0_f64;
-        for (turn, way) in [STOPPED, REBOOTED, CUT].into_iter().enumerate() {
+        let mut max_wire_bytes = 0.0_f64;
+        for (iteration, outage) in [STOPPED, REBOOTED, PRIMARY_CRASHED].into_iter().enumerate() {
             let mut pair = rig.pair.take().context("no pair")?;
-            pair.rest(rig)?;
-            if way == REBOOTED {
-                pair.lose_secondary()?
+            pair.wait_until_idle(rig)?;
+            if outage == REBOOTED {
+                pair.kill_secondary()?
             } else {
                 pair.stop_secondary()?
             }
-            change_some(&root, files, changed, turn as u64 + 1)?;
-            go_cold(rig)?;
+            overwrite_random_files(&root, files, changed, iteration as u64 + 1)?;
+            drop_caches(rig)?;
             let before = process::wire_bytes(&rig.hosts().a)?;
-            let (pair, took) = back(rig, pair, way)?;
-            most = most.max(process::wire_bytes(&rig.hosts().a)? - before);
-            readings.insert(way, took.as_secs_f64());
+            let (pair, elapsed) = rejoin(rig, pair, outage)?;
+            max_wire_bytes = max_wire_bytes.max(process::wire_bytes(&rig.hosts().a)? - before);
+            readings.insert(outage, elapsed.as_secs_f64());
             rig.pair = Some(pair);
             rig.check(column)?;
         }
-        readings.insert(WIRE, most);
+        readings.insert(WIRE, max_wire_bytes);
         Ok(readings)
     }
 
     fn finish(&mut self) {
-        // One for each new boot; where there was none there is nothing to take away.
-        while rustix::mount::unmount(BOOT, UnmountFlags::DETACH).is_ok() {}
+        // There is one mount for each simulated reboot, and possibly none.
+        while rustix::mount::unmount(BOOT_ID_PATH, UnmountFlags::DETACH).is_ok() {}
     }
 }
 
-fn back(rig: &Rig, mut pair: Pair, way: &str) -> Result<(Pair, Duration)> {
-    if way == CUT {
-        return pair.primary_returns(rig, || new_boot(rig));
+fn rejoin(rig: &Rig, mut pair: Pair, outage: &str) -> Result<(Pair, Duration)> {
+    if outage == PRIMARY_CRASHED {
+        return pair.crash_and_restart_primary(rig, || simulate_reboot(rig));
     }
-    if way == REBOOTED {
-        new_boot(rig)?;
+    if outage == REBOOTED {
+        simulate_reboot(rig)?;
     }
-    let took = pair.secondary_returns(rig)?;
-    Ok((pair, took))
+    let elapsed = pair.restart_secondary(rig)?;
+    Ok((pair, elapsed))
 }
 
-/// Programs that start from now on see another boot: what is known only of the running kernel counts no more.
-fn new_boot(rig: &Rig) -> Result<()> {
+/// Changes the boot ID for programs that start from now on, which invalidates state that is tied to
+/// the running kernel.
+fn simulate_reboot(rig: &Rig) -> Result<()> {
     let file = rig.path("boot-id");
     fs::write(&file, fs::read_to_string("/proc/sys/kernel/random/uuid")?)?;
-    rustix::mount::mount_bind(&file, BOOT).context("cannot give the hosts a boot of their own")
+    rustix::mount::mount_bind(&file, BOOT_ID_PATH).context("cannot mount a new boot ID")
 }
 
 const TIME: &str = "until in sync";
 const SPARSE_WIRE: &str = "on the wire";
-const GROWN: &str = "primary, memory at most";
-const GROWN_B: &str = "secondary, memory at most";
+const SPARSE_PEAK: &str = "primary, memory at most";
+const SPARSE_PEAK_SECONDARY: &str = "secondary, memory at most";
 const RATE: &str = "real change";
-const AT_1: &str = "1 TB of real change at 1 Gb/s";
-const AT_10: &str = "1 TB of real change at 10 Gb/s";
-/// What such a network carries of our data, bytes a second.
-const LINE: f64 = 117e6;
+const HOURS_AT_1_GBIT: &str = "1 TB of real change at 1 Gb/s";
+const HOURS_AT_10_GBIT: &str = "1 TB of real change at 10 Gb/s";
+/// The payload throughput of a 1 Gb/s network, in bytes per second.
+const GIGABIT_THROUGHPUT: f64 = 117e6;
 const TERABYTE: f64 = 1e12;
 
-/// See the module.
+/// Measures the resync of a huge sparse file and of a completely rewritten file.
 pub struct Sparse;
 
 impl Load for Sparse {
-    fn about(&self) -> &'static str {
-        "1,000 blocks of a sparse file of 4 TB are written over while the secondary is away; then 2 GiB of a dense one"
+    fn description(&self) -> &'static str {
+        "resync after 1,000 blocks of a 4 TB sparse file were overwritten while the secondary was down; then after 2 GiB of a dense file"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -469,11 +485,11 @@ impl Load for Sparse {
                 unit: "B",
             },
             Metric {
-                name: GROWN,
+                name: SPARSE_PEAK,
                 unit: "MB",
             },
             Metric {
-                name: GROWN_B,
+                name: SPARSE_PEAK_SECONDARY,
                 unit: "MB",
             },
             Metric {
@@ -481,11 +497,11 @@ impl Load for Sparse {
                 unit: "MB/s",
             },
             Metric {
-                name: AT_1,
+                name: HOURS_AT_1_GBIT,
                 unit: "h",
             },
             Metric {
-                name: AT_10,
+                name: HOURS_AT_10_GBIT,
                 unit: "h",
             },
         ]
@@ -500,10 +516,14 @@ impl Load for Sparse {
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
                 ),
-                Aim::ours(GROWN, Reference::Itself, Bound::AtMost(250.0)),
-                Aim::ours(GROWN_B, Reference::Itself, Bound::AtMost(250.0)),
-                Aim::ours(AT_1, Reference::Itself, Bound::AtMost(3.0)),
-                Aim::ours(AT_10, Reference::Itself, Bound::AtMost(1.0)),
+                Aim::ours(SPARSE_PEAK, Reference::Itself, Bound::AtMost(250.0)),
+                Aim::ours(
+                    SPARSE_PEAK_SECONDARY,
+                    Reference::Itself,
+                    Bound::AtMost(250.0),
+                ),
+                Aim::ours(HOURS_AT_1_GBIT, Reference::Itself, Bound::AtMost(3.0)),
+                Aim::ours(HOURS_AT_10_GBIT, Reference::Itself, Bound::AtMost(1.0)),
             ]
         }
     }
@@ -512,7 +532,7 @@ impl Load for Sparse {
         &[Column::Ours]
     }
 
-    fn most_rounds(&self) -> u32 {
+    fn max_rounds(&self) -> u32 {
         1
     }
 
@@ -522,81 +542,81 @@ impl Load for Sparse {
             rig.size(CHANGED, CHANGED / 10),
             rig.size(2 << 30, 64 << 20),
         );
-        start_with(rig, |root| {
+        restart_pair_with(rig, |root| {
             File::create_new(root.join("sparse"))?.set_len(size)?;
-            scatter(&root.join("sparse"), size, changed, 1)?;
-            lay_out(&root.join("dense"), dense, LARGE).map(drop)
+            write_scattered(&root.join("sparse"), size, changed, 1)?;
+            create_file(&root.join("dense"), dense, LARGE).map(drop)
         })?;
         let root = rig.dir(column).join("tree");
-        let cost = away(rig, &root, |root| {
-            scatter(&root.join("sparse"), size, changed, 2)
+        let cost = measure_resync(rig, &root, |root| {
+            write_scattered(&root.join("sparse"), size, changed, 2)
         })?;
-        let real = away(rig, &root, |root| overwrite(&root.join("dense"), dense))?;
-        let peaks = rig.pair.as_ref().context("no pair")?.peaks()?;
-        let rate = dense as f64 / real.seconds;
-        let hours = |line: f64| TERABYTE / rate.min(line) / 3600.0;
+        let dense_cost = measure_resync(rig, &root, |root| overwrite(&root.join("dense"), dense))?;
+        let peaks = rig.pair.as_ref().context("no pair")?.peak_memory()?;
+        let rate = dense as f64 / dense_cost.seconds;
+        let hours = |link_rate: f64| TERABYTE / rate.min(link_rate) / 3600.0;
         Ok(Readings::from([
             (TIME, cost.seconds),
-            (SPARSE_WIRE, cost.wire),
-            (GROWN, peaks[0]),
-            (GROWN_B, peaks[1]),
+            (SPARSE_WIRE, cost.wire_bytes),
+            (SPARSE_PEAK, peaks[0]),
+            (SPARSE_PEAK_SECONDARY, peaks[1]),
             (RATE, rate / 1e6),
-            (AT_1, hours(LINE)),
-            (AT_10, hours(10.0 * LINE)),
+            (HOURS_AT_1_GBIT, hours(GIGABIT_THROUGHPUT)),
+            (HOURS_AT_10_GBIT, hours(10.0 * GIGABIT_THROUGHPUT)),
         ]))
     }
 }
 
-/// Blocks at places all over the file; the same places for every `value`.
-fn scatter(path: &Path, size: u64, count: u64, value: u64) -> Result<()> {
-    let (file, mut places, block) = (
+/// Writes blocks at scattered offsets. The offsets are the same for every `value`.
+fn write_scattered(path: &Path, size: u64, count: u64, value: u64) -> Result<()> {
+    let (file, mut offsets, block) = (
         open(path)?,
-        Numbers::new(7),
-        Numbers::new(value).bytes(BLOCK),
+        XorShift::new(7),
+        XorShift::new(value).bytes(BLOCK),
     );
     for _ in 0..count {
-        file.write_all_at(&block, places.below(size / BLOCK as u64) * BLOCK as u64)?;
+        file.write_all_at(&block, offsets.below(size / BLOCK as u64) * BLOCK as u64)?;
     }
     Ok(())
 }
 
-/// Every byte another one.
+/// Overwrites the whole file with different data.
 pub fn overwrite(path: &Path, size: u64) -> Result<()> {
-    let (file, data) = (open(path)?, Numbers::new(99).bytes(LARGE));
+    let (file, data) = (open(path)?, XorShift::new(99).bytes(LARGE));
     for offset in (0..size).step_by(LARGE) {
         file.write_all_at(&data, offset)?;
     }
     Ok(())
 }
 
-const WITHOUT: &str = "in sync";
-const WITH: &str = "while a resync runs";
-const PART: &str = "with to without";
+const TPS_IN_SYNC: &str = "in sync";
+const TPS_DURING_RESYNC: &str = "while a resync runs";
+const TPS_RATIO: &str = "with to without";
 const RESYNC: &str = "the resync";
 
-/// See the module.
+/// Measures application throughput during a resync.
 #[derive(Default)]
 pub struct Busy {
     database: Option<Database>,
 }
 
 impl Load for Busy {
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         "pgbench, 4 clients, scale 10, in sync and while 5 GiB of another file are resynchronised"
     }
 
     fn metrics(&self) -> &'static [Metric] {
         &[
             Metric {
-                name: WITHOUT,
+                name: TPS_IN_SYNC,
                 unit: "tps",
             },
             Metric {
-                name: WITH,
+                name: TPS_DURING_RESYNC,
                 unit: "tps",
             },
             Metric {
-                name: PART,
+                name: TPS_RATIO,
                 unit: "",
             },
             Metric {
@@ -607,21 +627,21 @@ impl Load for Busy {
     }
 
     fn aims(&self) -> &'static [Aim] {
-        &const { [Aim::ours(PART, Reference::Itself, Bound::AtLeast(0.6))] }
+        &const { [Aim::ours(TPS_RATIO, Reference::Itself, Bound::AtLeast(0.6))] }
     }
 
     fn columns(&self) -> &'static [Column] {
         &[Column::Ours]
     }
 
-    fn rounds(&self, _: bool) -> u32 {
+    fn default_rounds(&self, _: bool) -> u32 {
         3
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        lay_out(&rig.dir(column).join("file"), size(rig), LARGE)?;
+        create_file(&rig.dir(column).join("file"), busy_file_size(rig), LARGE)?;
         let mut database = Database::start(rig, column)?;
-        database.bench(rig.size(5, 1))?; // fills its caches
+        database.bench(rig.size(5, 1))?; // Warm up the caches.
         self.database = Some(database);
         Ok(())
     }
@@ -630,33 +650,33 @@ impl Load for Busy {
         let database = self
             .database
             .as_mut()
-            .context("the database is made in prepare")?;
+            .context("the database was not prepared")?;
         let seconds = rig.size(8, 1);
         database.checkpoint()?;
-        rig.settle()?;
-        let without = database.bench(seconds)?.tps;
+        rig.flush_file_system()?;
+        let tps_in_sync = database.bench(seconds)?.tps;
         let mut pair = rig.pair.take().context("no pair")?;
-        pair.rest(rig)?;
-        pair.lose_secondary()?;
-        overwrite(&rig.dir(column).join("file"), size(rig))?;
+        pair.wait_until_idle(rig)?;
+        pair.kill_secondary()?;
+        overwrite(&rig.dir(column).join("file"), busy_file_size(rig))?;
         database.checkpoint()?;
-        rig.settle()?;
-        pair.resync_begins(rig)?;
-        let begun = std::time::Instant::now();
-        let with = database.bench(seconds)?.tps;
+        rig.flush_file_system()?;
+        pair.start_resync(rig)?;
+        let started = std::time::Instant::now();
+        let tps_during_resync = database.bench(seconds)?.tps;
         ensure!(
-            rig.quick() || !pair.is_in_sync(),
-            "the resync ended before pgbench did: give it more to copy"
+            rig.is_quick() || !pair.is_in_sync(),
+            "the resync finished before pgbench did; increase the amount of data to copy"
         );
-        if !rig.quick() {
-            pair.in_sync()?;
+        if !rig.is_quick() {
+            pair.wait_in_sync()?;
         }
-        let rate = size(rig) as f64 / 1e6 / begun.elapsed().as_secs_f64();
+        let rate = busy_file_size(rig) as f64 / 1e6 / started.elapsed().as_secs_f64();
         rig.pair = Some(pair);
         Ok(Readings::from([
-            (WITHOUT, without),
-            (WITH, with),
-            (PART, with / without),
+            (TPS_IN_SYNC, tps_in_sync),
+            (TPS_DURING_RESYNC, tps_during_resync),
+            (TPS_RATIO, tps_during_resync / tps_in_sync),
             (RESYNC, rate),
         ]))
     }
@@ -666,6 +686,6 @@ impl Load for Busy {
     }
 }
 
-fn size(rig: &Rig) -> u64 {
+fn busy_file_size(rig: &Rig) -> u64 {
     rig.size(5 << 30, 1 << 30)
 }

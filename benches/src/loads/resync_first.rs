@@ -1,9 +1,9 @@
-//! The first copy: very many small files, and one large one, beside rsync over the same wire and beside the wire and
-//! the disk themselves.
+//! Benchmarks the first copy of very many small files and of one large file. It is compared with
+//! rsync over the same network, and with the raw network and disk throughput.
 
 use super::Load;
-use super::files::{LARGE, Numbers, lay_out};
-use super::resync::{lay_tree, start_with};
+use super::files::{LARGE, XorShift, create_file};
+use super::resync::{create_tree, restart_pair_with};
 use crate::hosts::run;
 use crate::options::Column;
 use crate::process::{Server, Signal};
@@ -20,17 +20,17 @@ use std::time::{Duration, Instant};
 const SMALL: &str = "small files";
 const LARGE_FILE: &str = "one large file";
 const PEAK: &str = "primary, memory at most";
-const PEAK_B: &str = "secondary, memory at most";
+const PEAK_SECONDARY: &str = "secondary, memory at most";
 const FILES: u64 = 100_000;
 const RSYNC_PORT: u16 = 8730;
 const STREAM_PORT: u16 = 8731;
 
-/// See the module.
-pub struct First;
+/// Measures the first copy.
+pub struct FirstCopy;
 
-impl Load for First {
-    fn about(&self) -> &'static str {
-        "first copy of 100,000 files of 4 KiB and of one of 4 GiB; peer: rsync -a; raw: the slower of wire and disk"
+impl Load for FirstCopy {
+    fn description(&self) -> &'static str {
+        "first copy of 100,000 files of 4 KiB and of one 4 GiB file; peer: rsync -a; raw: the slower of network and disk"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -48,7 +48,7 @@ impl Load for First {
                 unit: "MB",
             },
             Metric {
-                name: PEAK_B,
+                name: PEAK_SECONDARY,
                 unit: "MB",
             },
         ]
@@ -60,7 +60,7 @@ impl Load for First {
                 Aim::ours(SMALL, Reference::To(Column::Peer), Bound::AtLeast(3.0)),
                 Aim::ours(LARGE_FILE, Reference::To(Column::Raw), Bound::AtLeast(0.8)),
                 Aim::ours(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Aim::ours(PEAK_B, Reference::Itself, Bound::AtMost(250.0)),
+                Aim::ours(PEAK_SECONDARY, Reference::Itself, Bound::AtMost(250.0)),
             ]
         }
     }
@@ -77,50 +77,51 @@ impl Load for First {
         for name in ["small", "large"] {
             fs::create_dir_all(root.join(name))?;
         }
-        lay_tree(&root.join("small"), files(rig))?;
-        lay_out(&root.join("large/file"), size(rig), LARGE).map(drop)
+        create_tree(&root.join("small"), file_count(rig))?;
+        create_file(&root.join("large/file"), file_size(rig), LARGE).map(drop)
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let (files, size) = (files(rig), size(rig));
+        let (files, size) = (file_count(rig), file_size(rig));
         match column {
-            Column::Ours => ours(rig, files, size),
-            Column::Peer => rsync(rig, files, size),
-            _ => raw(rig, size),
+            Column::Ours => measure_understudy(rig, files, size),
+            Column::Peer => measure_rsync(rig, files, size),
+            _ => measure_raw(rig, size),
         }
     }
 }
 
-fn files(rig: &Rig) -> u64 {
+fn file_count(rig: &Rig) -> u64 {
     rig.size(FILES, FILES / 100)
 }
 
-fn size(rig: &Rig) -> u64 {
+fn file_size(rig: &Rig) -> u64 {
     rig.size(4 << 30, 64 << 20)
 }
 
-fn mb_per_second(bytes: u64, took: Duration) -> f64 {
-    bytes as f64 / 1e6 / took.as_secs_f64()
+fn mb_per_second(bytes: u64, elapsed: Duration) -> f64 {
+    bytes as f64 / 1e6 / elapsed.as_secs_f64()
 }
 
-/// From the start of the engines until they are in sync, which includes that the secondary's disk has it.
-fn ours(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> {
+/// Measures from the start of the engines until they are in sync, which includes the flush on the
+/// secondary.
+fn measure_understudy(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> {
     let mut times = Vec::new();
     let mut peaks = [0.0_f64; 2];
     for small in [true, false] {
-        let begin = std::cell::Cell::new(Instant::now());
-        start_with(rig, |root| {
+        let started = std::cell::Cell::new(Instant::now());
+        restart_pair_with(rig, |root| {
             if small {
-                lay_tree(root, files)?;
+                create_tree(root, files)?;
             } else {
-                lay_out(&root.join("file"), size, LARGE)?;
+                create_file(&root.join("file"), size, LARGE)?;
             }
-            begin.set(Instant::now());
+            started.set(Instant::now());
             Ok(())
         })?;
-        times.push(begin.get().elapsed());
+        times.push(started.get().elapsed());
         let pair = rig.pair.as_ref().context("no pair")?;
-        for (peak, now) in peaks.iter_mut().zip(pair.peaks()?) {
+        for (peak, now) in peaks.iter_mut().zip(pair.peak_memory()?) {
             *peak = peak.max(now);
         }
     }
@@ -128,18 +129,18 @@ fn ours(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> {
         (SMALL, files as f64 / times[0].as_secs_f64()),
         (LARGE_FILE, mb_per_second(size, times[1])),
         (PEAK, peaks[0]),
-        (PEAK_B, peaks[1]),
+        (PEAK_SECONDARY, peaks[1]),
     ]))
 }
 
-/// The same with `rsync -a` to a daemon on the other host, and a flush of what it wrote.
-fn rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
+/// Measures `rsync -a` to a daemon on the other host, including a flush of the result.
+fn measure_rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
     let (from, to, config) = (
         rig.dir(Column::Peer),
         rig.path("peer-b"),
         rig.path("rsyncd.conf"),
     );
-    empty(&to)?;
+    clear_directory(&to)?;
     let text = format!(
         "use chroot = no\nuid = root\ngid = root\n[to]\npath = {}\nread only = no\n",
         to.display()
@@ -152,17 +153,17 @@ fn rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
         &format!("--port={RSYNC_PORT}"),
         &format!("--config={}", config.display()),
     ]);
-    let (address, log) = (rig.hosts().b.at(RSYNC_PORT), rig.log("rsyncd"));
+    let (address, log) = (rig.hosts().b.socket_addr(RSYNC_PORT), rig.log("rsyncd"));
     let _daemon = rig
         .hosts()
         .b
         .inside(|| Server::start("the rsync daemon", &mut daemon, log, Signal::TERM))?;
     rig.hosts().a.inside(|| {
-        let until = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(10);
         while TcpStream::connect(address).is_err() {
             anyhow::ensure!(
-                Instant::now() < until,
-                "the rsync daemon does not answer: is rsync installed?"
+                Instant::now() < deadline,
+                "the rsync daemon does not respond; is rsync installed?"
             );
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -177,7 +178,7 @@ fn rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
         rig.hosts()
             .a
             .inside(|| run(Command::new("rsync").args(["-a", &source, &target])).map(drop))?;
-        rig.settle()?;
+        rig.flush_file_system()?;
         Ok(start.elapsed())
     };
     let (small, large) = (copy("small")?, copy("large")?);
@@ -187,26 +188,26 @@ fn rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
     ]))
 }
 
-fn empty(dir: &Path) -> Result<()> {
+fn clear_directory(dir: &Path) -> Result<()> {
     fs::remove_dir_all(dir)?;
     Ok(fs::create_dir(dir)?)
 }
 
-/// The slower of a stream over the wire and of a file written and flushed.
-fn raw(rig: &Rig, size: u64) -> Result<Readings> {
-    let address = rig.hosts().b.at(STREAM_PORT);
+/// Measures a plain TCP stream and a flushed file write, and returns the lower throughput.
+fn measure_raw(rig: &Rig, size: u64) -> Result<Readings> {
+    let address = rig.hosts().b.socket_addr(STREAM_PORT);
     let listener = rig.hosts().b.inside(|| Ok(TcpListener::bind(address)?))?;
-    let data = Numbers::new(9).bytes(LARGE);
+    let data = XorShift::new(9).bytes(LARGE);
     let start = Instant::now();
     std::thread::scope(|scope| -> Result<()> {
         let receiver = scope.spawn(move || -> Result<u64> {
             let (mut stream, _) = listener.accept()?;
             let mut buffer = vec![0; LARGE];
-            let mut got = 0;
+            let mut received = 0;
             loop {
                 match stream.read(&mut buffer)? {
-                    0 => return Ok(got),
-                    n => got += n as u64,
+                    0 => return Ok(received),
+                    n => received += n as u64,
                 }
             }
         });
@@ -215,11 +216,11 @@ fn raw(rig: &Rig, size: u64) -> Result<Readings> {
             stream.write_all(&data)?;
         }
         drop(stream);
-        let got = receiver
+        let received = receiver
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         anyhow::ensure!(
-            got == size / LARGE as u64 * LARGE as u64,
+            received == size / LARGE as u64 * LARGE as u64,
             "the stream lost bytes"
         );
         Ok(())
@@ -227,7 +228,7 @@ fn raw(rig: &Rig, size: u64) -> Result<Readings> {
     let wire = mb_per_second(size, start.elapsed());
     let start = Instant::now();
     let path = rig.path("raw-b").join("file");
-    lay_out(&path, size, LARGE)?;
+    create_file(&path, size, LARGE)?;
     let disk = mb_per_second(size, start.elapsed());
     fs::remove_file(path)?;
     Ok(Readings::from([(LARGE_FILE, wire.min(disk))]))

@@ -19,7 +19,7 @@ const AIMS: [Aim; 2] = [
 pub struct Sysbench(BTreeMap<Column, Database>);
 
 impl Load for Sysbench {
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         "sysbench oltp_write_only on MySQL, 4 clients; peer: MySQL's semisynchronous replication"
     }
 

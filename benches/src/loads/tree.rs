@@ -1,7 +1,8 @@
-//! Names: a source tree unpacked, walked and removed; small files made and removed. Names are replicated too, and each step waits for the
-//! other host.
+//! Benchmarks of namespace operations: unpacking, walking and removing a source tree, and creating
+//! and removing small files. These operations are replicated too, and each waits for the other
+//! host.
 
-use super::files::{BLOCK, Latencies, Numbers, echo_blocks};
+use super::files::{BLOCK, Latencies, XorShift, echo_blocks};
 use super::{Load, Needs};
 use crate::hosts::run;
 use crate::options::Column;
@@ -19,7 +20,7 @@ const FIND: &str = "find + stat";
 const REMOVE: &str = "rm -rf";
 const PER_DIRECTORY: u64 = 50;
 
-/// See the module.
+/// Measures unpacking, walking and removing a tree.
 #[derive(Default)]
 pub struct Tree {
     round: u64,
@@ -27,8 +28,8 @@ pub struct Tree {
 }
 
 impl Load for Tree {
-    fn about(&self) -> &'static str {
-        "a tar of small files (0 to 16 KiB, 50 in a directory) unpacked, walked with a stat of each, removed"
+    fn description(&self) -> &'static str {
+        "a tar archive of small files (0 to 16 KiB, 50 per directory) is unpacked, walked with a stat of each file, and removed"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -64,7 +65,7 @@ impl Load for Tree {
 
     fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
         if self.archive.is_none() {
-            self.archive = Some(archive(rig)?);
+            self.archive = Some(create_archive(rig)?);
         }
         Ok(())
     }
@@ -74,7 +75,7 @@ impl Load for Tree {
         let archive = self
             .archive
             .as_ref()
-            .context("the archive is made in prepare")?;
+            .context("the archive was not prepared")?;
         let dir = rig.dir(column).join(self.round.to_string());
         fs::create_dir(&dir)?;
         let start = Instant::now();
@@ -90,9 +91,10 @@ impl Load for Tree {
         let start = Instant::now();
         fs::remove_dir_all(&dir)?;
         let remove = start.elapsed();
-        // Freed inodes and blocks are worked off for some seconds and would make the next column's creates dearer.
+        // The file system processes freed inodes and blocks for some seconds, which would slow down
+        // the next column's file creation.
         std::thread::sleep(rig.size(Duration::from_secs(5), Duration::from_millis(200)));
-        let rate = |took: Duration| found as f64 / took.as_secs_f64();
+        let rate = |elapsed: Duration| found as f64 / elapsed.as_secs_f64();
         Ok(Readings::from([
             (UNTAR, rate(untar)),
             (FIND, rate(find)),
@@ -101,10 +103,10 @@ impl Load for Tree {
     }
 }
 
-/// Makes the archive, the same in every run.
-fn archive(rig: &Rig) -> Result<PathBuf> {
+/// Creates the archive, which is identical in every run.
+fn create_archive(rig: &Rig) -> Result<PathBuf> {
     let (root, archive) = (rig.path("tree"), rig.path("tree.tar"));
-    let mut numbers = Numbers::new(11);
+    let mut rng = XorShift::new(11);
     for n in 0..rig.size(10_000, 1_000) {
         let dir = root.join(format!(
             "d{:03}/e{:02}",
@@ -114,8 +116,8 @@ fn archive(rig: &Rig) -> Result<PathBuf> {
         if n % PER_DIRECTORY == 0 {
             fs::create_dir_all(&dir)?;
         }
-        let len = numbers.below(16 << 10) as usize;
-        fs::write(dir.join(format!("file-{n:06}.c")), numbers.bytes(len))?;
+        let len = rng.below(16 << 10) as usize;
+        fs::write(dir.join(format!("file-{n:06}.c")), rng.bytes(len))?;
     }
     run(Command::new("tar")
         .arg("-cf")
@@ -127,17 +129,17 @@ fn archive(rig: &Rig) -> Result<PathBuf> {
     Ok(archive)
 }
 
-/// What `find -xdev` with a stat of everything does; gives the number of entries.
+/// Walks the tree and calls `lstat` on every entry, like `find`. Returns the number of entries.
 pub fn walk(dir: &Path) -> Result<u64> {
     let mut found = 0;
-    let mut waiting = vec![dir.to_path_buf()];
-    while let Some(dir) = waiting.pop() {
+    let mut pending = vec![dir.to_path_buf()];
+    while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(&dir)? {
             let entry = entry?;
-            let metadata = entry.metadata()?; // an lstat
+            let metadata = entry.metadata()?; // Does not follow symlinks.
             found += 1;
             if metadata.is_dir() {
-                waiting.push(entry.path());
+                pending.push(entry.path());
             }
         }
     }
@@ -147,15 +149,15 @@ pub fn walk(dir: &Path) -> Result<u64> {
 const CREATE: &str = "create + 4 KiB + close p50";
 const UNLINK: &str = "unlink p50";
 
-/// See the module.
+/// Measures the latency of creating and removing small files.
 #[derive(Default)]
 pub struct Create {
     round: u64,
 }
 
 impl Load for Create {
-    fn about(&self) -> &'static str {
-        "files of 4 KiB made in a fresh directory, then removed; raw: round trips of the wire (2 and 1)"
+    fn description(&self) -> &'static str {
+        "4 KiB files are created in a new directory and then removed; raw: network round trips (2 and 1)"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -193,7 +195,7 @@ impl Load for Create {
 
     fn needs(&self) -> Needs {
         Needs {
-            wire: true,
+            echo_server: true,
             ..Needs::default()
         }
     }
@@ -202,13 +204,16 @@ impl Load for Create {
         self.round += 1;
         let count = rig.size(2_000, 200);
         if column == Column::Raw {
-            let trip = echo_blocks(rig, 1 << 20, count, &mut Numbers::new(self.round))?
+            let round_trip = echo_blocks(rig, 1 << 20, count, &mut XorShift::new(self.round))?
                 .percentile_us(50.0);
-            return Ok(Readings::from([(CREATE, 2.0 * trip), (UNLINK, trip)]));
+            return Ok(Readings::from([
+                (CREATE, 2.0 * round_trip),
+                (UNLINK, round_trip),
+            ]));
         }
         let dir = rig.dir(column).join(self.round.to_string());
         fs::create_dir(&dir)?;
-        let data = Numbers::new(self.round).bytes(BLOCK);
+        let data = XorShift::new(self.round).bytes(BLOCK);
         let (mut created, mut unlinked) = (Latencies::new()?, Latencies::new()?);
         let paths: Vec<_> = (0..count)
             .map(|n| dir.join(format!("file-{n:06}")))
@@ -216,12 +221,14 @@ impl Load for Create {
         for path in &paths {
             created.time(|| Ok(File::create_new(path)?.write_all(&data)?))?;
         }
-        // No flush between: blocks that are not allocated yet make unlink cheap beneath, and hide least of ours.
+        // Do not flush in between. Unlinking a file with unallocated blocks is cheap in the backing
+        // file system, which exposes the replication overhead most clearly.
         for path in &paths {
             unlinked.time(|| Ok(fs::remove_file(path)?))?;
         }
         fs::remove_dir(&dir)?;
-        // Freed inodes and blocks are worked off for some seconds and would make the next column's creates dearer.
+        // The file system processes freed inodes and blocks for some seconds, which would slow down
+        // the next column's file creation.
         std::thread::sleep(rig.size(Duration::from_secs(5), Duration::from_millis(200)));
         Ok(Readings::from([
             (CREATE, created.percentile_us(50.0)),

@@ -1,8 +1,9 @@
-//! Both copies compared in full, beside `b3sum` over the same two trees at once: each node hashes its own.
+//! Benchmarks a full comparison of both copies against `b3sum` running on both trees concurrently,
+//! as each node hashes its own copy.
 
 use super::Load;
-use super::files::{LARGE, lay_out};
-use super::resync::{go_cold, lay_tree};
+use super::files::{LARGE, create_file};
+use super::resync::{create_tree, drop_caches};
 use crate::hosts::run;
 use crate::options::Column;
 use crate::rig::Rig;
@@ -16,12 +17,12 @@ use std::time::Instant;
 const RATE: &str = "hashed";
 const FILES: u64 = 50_000;
 
-/// See the module.
+/// Measures the throughput of `understudy verify`.
 pub struct Verify;
 
 impl Load for Verify {
-    fn about(&self) -> &'static str {
-        "50,000 files of 4 KiB and one of 2 GiB compared by `understudy verify`, cold; peer: b3sum of both trees at once"
+    fn description(&self) -> &'static str {
+        "`understudy verify` of 50,000 files of 4 KiB and one 2 GiB file, with cold caches; peer: b3sum of both trees concurrently"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -46,15 +47,15 @@ impl Load for Verify {
     }
 
     fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        lay(rig, &rig.dir(column).join("tree"))?;
+        populate(rig, &rig.dir(column).join("tree"))?;
         if column == Column::Peer {
-            lay(rig, &rig.path("peer-b").join("tree"))?;
+            populate(rig, &rig.path("peer-b").join("tree"))?;
         }
         Ok(())
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        go_cold(rig)?;
+        drop_caches(rig)?;
         let start = Instant::now();
         if column == Column::Peer {
             let second = rig.path("peer-b");
@@ -68,7 +69,7 @@ impl Load for Verify {
         } else {
             rig.pair.as_ref().context("no pair")?.verify(rig)?;
         }
-        let bytes = (files(rig) * 4096 + size(rig)) as f64;
+        let bytes = (file_count(rig) * 4096 + file_size(rig)) as f64;
         Ok(Readings::from([(
             RATE,
             bytes / 1e6 / start.elapsed().as_secs_f64(),
@@ -76,18 +77,18 @@ impl Load for Verify {
     }
 }
 
-fn files(rig: &Rig) -> u64 {
+fn file_count(rig: &Rig) -> u64 {
     rig.size(FILES, FILES / 100)
 }
 
-fn size(rig: &Rig) -> u64 {
+fn file_size(rig: &Rig) -> u64 {
     rig.size(2 << 30, 64 << 20)
 }
 
-fn lay(rig: &Rig, root: &Path) -> Result<()> {
+fn populate(rig: &Rig, root: &Path) -> Result<()> {
     fs::create_dir(root)?;
-    lay_tree(root, files(rig))?;
-    lay_out(&root.join("large"), size(rig), LARGE).map(drop)
+    create_tree(root, file_count(rig))?;
+    create_file(&root.join("large"), file_size(rig), LARGE).map(drop)
 }
 
 fn b3sum(root: &Path) -> Result<()> {
@@ -100,5 +101,5 @@ fn b3sum(root: &Path) -> Result<()> {
     .arg(root);
     run(&mut find)
         .map(drop)
-        .context("b3sum: is it installed (apt-get install b3sum)?")
+        .context("b3sum failed; is it installed (apt-get install b3sum)?")
 }

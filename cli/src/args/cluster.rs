@@ -1,4 +1,4 @@
-//! Arguments of what an operator asks of a cluster's modules.
+//! The arguments of the commands that operate a cluster's modules.
 
 use super::duration;
 use clap::{Args, Subcommand, ValueEnum};
@@ -7,74 +7,75 @@ use std::time::Duration;
 
 const STATUS_EXAMPLES: &str = "\
 Examples:
-  Everything that this node knows:            understudy status
-  One module, redrawn as it changes:          understudy status db --watch
-  For a monitoring system (codes 0 to 3):     understudy status --check
-  For a script:                               understudy status --json
+  Show all modules and replicas:       understudy status
+  Watch one module:                    understudy status db --watch
+  Check from a monitoring system:      understudy status --check
+  Read from a script:                  understudy status --json
 
-With --check the codes are those of monitoring plugins: 0 fine, 1 warning, 2 critical, 3 unknown.";
+With --check, the exit code follows the convention of monitoring plugins: 0 OK, 1 warning,
+2 critical, 3 unknown.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = STATUS_EXAMPLES)]
 pub struct StatusArgs {
-    /// Only this module or replica [default: all]
+    /// Show only this module or replica [default: all]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
-    /// Go on showing it: redrawn on a terminal, one line for each change elsewhere
+    /// Keep watching: redraw on a terminal, otherwise print one line per change
     #[arg(long, conflicts_with = "check")]
     pub watch: bool,
-    /// One line and an exit code for a monitoring system
+    /// Print one line and set the exit code for a monitoring system
     #[arg(long)]
     pub check: bool,
 }
 
-/// What every command that changes something takes.
+/// The options shared by all commands that change state.
 #[derive(Clone, Debug, Args)]
-pub struct Pace {
-    /// Only say what would follow
+pub struct OperationOptions {
+    /// Show what would happen, but change nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// Give up waiting after this time; what was ordered goes on
+    /// Stop waiting after this time; the operation itself continues
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
     pub timeout: Duration,
-    /// Do not wait for the end
+    /// Do not wait for the operation to complete
     #[arg(long)]
     pub no_wait: bool,
 }
 
-/// An order to a module, on one node or where it concerns.
+/// The arguments of a module command that can be limited to one node.
 #[derive(Clone, Debug, Args)]
-pub struct OrderArgs {
-    /// The module, as `understudy status` names it
+pub struct ModuleNodeArgs {
+    /// Name of the module, as shown by `understudy status`
     #[arg(value_name = "MODULE")]
     pub module: String,
-    /// Only on this node
+    /// Apply the command only on this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
     #[command(flatten)]
-    pub pace: Pace,
+    pub pace: OperationOptions,
 }
 
-/// An order that finds its node by itself.
+/// The arguments of a module command that selects its node automatically.
 #[derive(Clone, Debug, Args)]
 pub struct ModuleArgs {
-    /// The module, as `understudy status` names it
+    /// Name of the module, as shown by `understudy status`
     #[arg(value_name = "MODULE")]
     pub module: String,
     #[command(flatten)]
-    pub pace: Pace,
+    pub pace: OperationOptions,
 }
 
-/// What an operator may accept to lose.
+/// The possible data loss that an operator accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Accept {
-    /// The very first start: this node's directories are the good ones
+    /// First start of the module: use this node's directories as the source
     First,
-    /// What was written elsewhere since this node's data was last up to date
+    /// Lose the writes made elsewhere since this copy was last up to date
     Outdated,
-    /// A copy that was never finished: files of different moments
+    /// Use a partly resynchronised copy, whose files are from different points in time
     Inconsistent,
-    /// What the other node wrote while both went on alone
+    /// Resolve a split brain: lose the writes made on the other node during it
     Split,
 }
 
@@ -91,161 +92,163 @@ impl From<Accept> for cluster::failover::Accept {
 
 const PROMOTE_EXAMPLES: &str = "\
 Examples:
-  The very first start, with the good data here:     understudy promote db --accept first
-  With the good data on node2:                       understudy promote db --node node2 --accept first
-  The other server will not come back, and this one's data is older:
-                                                     understudy promote db --accept outdated
+  First start, with the data on this node:     understudy promote db --accept first
+  First start, with the data on node2:         understudy promote db --node node2 --accept first
+  The primary is lost, and this copy is older: understudy promote db --accept outdated
 
-Without --accept a node is promoted only when nothing is lost by it; the refusal names the word that is
-needed. What is lost by accepting is printed first.
+Without --accept, a node is promoted only if no data can be lost. Otherwise the command is refused
+and shows the --accept value that is required. The possible loss is printed before it is accepted.
 
-At the very first start what both nodes have is shown. The side that is empty, has less, or is older, is
-refused as the good one unless --replace names the node whose files give way:
-                                                     understudy promote db --accept first --replace node2
-What gives way is kept there in any case, until you remove it: `understudy kept db`.";
+At the first start, the content of both nodes is shown. A node whose directories are empty, smaller
+or older is refused as the source, unless --replace names the node whose files are to be replaced:
+    understudy promote db --accept first --replace node2
+Replaced files are always saved as a conflict copy on their node; see `understudy kept db`.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = PROMOTE_EXAMPLES)]
 pub struct PromoteArgs {
-    /// The module, as `understudy status` names it
+    /// Name of the module, as shown by `understudy status`
     #[arg(value_name = "MODULE")]
     pub module: String,
-    /// The node that becomes primary [default: this one]
+    /// Node to promote [default: this node]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// What may be lost
+    /// Confirm the possible data loss
     #[arg(long, value_name = "WORD")]
     pub accept: Option<Accept>,
-    /// With `--accept first`: the files of this node give way although they look like the good ones
+    /// With `--accept first`: replace the files on this node although they appear newer or more
+    /// complete
     #[arg(long, value_name = "NODE")]
     pub replace: Option<String>,
     #[command(flatten)]
-    pub pace: Pace,
+    pub pace: OperationOptions,
 }
 
-/// A switch.
+/// The value of an on/off setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
-    /// On
+    /// Enable
     On,
-    /// Off
+    /// Disable
     Off,
 }
 
-/// Something that is on or off for a module.
+/// The arguments of a command that enables or disables a feature of a module.
 #[derive(Clone, Debug, Args)]
 pub struct SwitchArgs {
-    /// on or off
+    /// Whether to enable or disable it
     #[arg(value_name = "on|off")]
     pub to: Switch,
     #[command(flatten)]
-    pub order: OrderArgs,
+    pub order: ModuleNodeArgs,
 }
 
 const WAIT_EXAMPLES: &str = "\
 Examples:
-  Until this node serves, with a secondary that has everything:   understudy wait db --state PRIM
-  Until the other one follows:                                    understudy wait db --node node2 --state SECOND
+  Wait until this node is an in-sync primary:   understudy wait db --state PRIM
+  Wait until node2 is an in-sync secondary:     understudy wait db --node node2 --state SECOND
 
-ALONE, PRIM, SECOND and UP are waited for until they are ready as well: the application runs, the replica is in sync.";
+For ALONE, PRIM, SECOND and UP, the command also waits until the node is ready in that state: the
+application is running, or the replica is in sync.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = WAIT_EXAMPLES)]
 pub struct WaitArgs {
-    /// The module, as `understudy status` names it
+    /// Name of the module, as shown by `understudy status`
     #[arg(value_name = "MODULE")]
     pub module: String,
-    /// The state that is waited for: STOP, WAIT, ALONE, PRIM, SECOND or UP
-    // Here this is no directory, but clap shares it with the option of every command and wants one type of both.
-    #[arg(long, value_name = "STATE", value_parser = state_word, required = true)]
+    /// State to wait for: STOP, WAIT, ALONE, PRIM, SECOND or UP
+    // This is not a path, but clap merges it with the global `--state` option and requires the same
+    // type.
+    #[arg(long, value_name = "STATE", value_parser = parse_state, required = true)]
     pub state: PathBuf,
-    /// On this node [default: the one where this is said]
+    /// Node whose state to wait for [default: this node]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// Give up after this time
+    /// Stop waiting after this time
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
     pub timeout: Duration,
 }
 
-/// States of a module on a node.
+/// The state of a module on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StateWord {
-    /// Stopped
+pub enum TargetState {
+    /// The module is stopped.
     Stop,
-    /// Started, serves nothing
+    /// The module is started but not serving.
     Wait,
-    /// Serves without a secondary that has everything
+    /// The node is serving without an in-sync secondary.
     Alone,
-    /// Serves, and the secondary has everything
+    /// The node is serving, and the secondary is in sync.
     Prim,
-    /// Follows, and has everything
+    /// The node is an in-sync secondary.
     Second,
-    /// A server of a farm, or a service, that serves
+    /// A farm server or a service is serving.
     Up,
 }
 
 impl WaitArgs {
-    /// The state that is waited for.
-    pub fn wanted(&self) -> Option<StateWord> {
-        StateWord::ALL
+    /// Returns the state to wait for.
+    pub fn target_state(&self) -> Option<TargetState> {
+        TargetState::ALL
             .into_iter()
-            .find(|state| self.state.to_str() == Some(state.word()))
+            .find(|state| self.state.to_str() == Some(state.as_str()))
     }
 }
 
-fn state_word(word: &str) -> Result<PathBuf, String> {
-    let found = StateWord::ALL
+fn parse_state(text: &str) -> Result<PathBuf, String> {
+    let found = TargetState::ALL
         .into_iter()
-        .find(|state| state.word().eq_ignore_ascii_case(word));
+        .find(|state| state.as_str().eq_ignore_ascii_case(text));
     found
-        .map(|state| state.word().into())
+        .map(|state| state.as_str().into())
         .ok_or_else(|| "expected STOP, WAIT, ALONE, PRIM, SECOND or UP".into())
 }
 
-impl StateWord {
-    /// All of them.
-    const ALL: [StateWord; 6] = [
-        StateWord::Stop,
-        StateWord::Wait,
-        StateWord::Alone,
-        StateWord::Prim,
-        StateWord::Second,
-        StateWord::Up,
+impl TargetState {
+    /// All states.
+    const ALL: [TargetState; 6] = [
+        TargetState::Stop,
+        TargetState::Wait,
+        TargetState::Alone,
+        TargetState::Prim,
+        TargetState::Second,
+        TargetState::Up,
     ];
 
-    /// As it is in `status`.
-    pub fn word(self) -> &'static str {
+    /// Returns the name shown by `status`.
+    pub fn as_str(self) -> &'static str {
         match self {
-            StateWord::Stop => "STOP",
-            StateWord::Wait => "WAIT",
-            StateWord::Alone => "ALONE",
-            StateWord::Prim => "PRIM",
-            StateWord::Second => "SECOND",
-            StateWord::Up => "UP",
+            TargetState::Stop => "STOP",
+            TargetState::Wait => "WAIT",
+            TargetState::Alone => "ALONE",
+            TargetState::Prim => "PRIM",
+            TargetState::Second => "SECOND",
+            TargetState::Up => "UP",
         }
     }
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct LogArgs {
-    /// The module, as `understudy status` names it
+    /// Name of the module, as shown by `understudy status`
     #[arg(value_name = "MODULE")]
     pub module: String,
-    /// Go on with what comes
+    /// Keep printing new events as they occur
     #[arg(long, short)]
     pub follow: bool,
-    /// The log of this node [default: the one where this is said]
+    /// Node whose log to show [default: this node]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// How many of the last events
+    /// Number of recent events to show
     #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub lines: u32,
 }
 
 const FARM_EXAMPLES: &str = "\
 Examples:
-  Which server answers this client:             understudy farm whose 192.0.2.7 web
-  With a rule that looks at the port as well:   understudy farm whose 192.0.2.7:50123 web";
+  Show which server handles a client:       understudy farm whose 192.0.2.7 web
+  For a rule with client-port affinity:     understudy farm whose 192.0.2.7:50123 web";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = FARM_EXAMPLES)]
@@ -256,12 +259,12 @@ pub struct FarmArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum FarmCommand {
-    /// Say which server of a farm a client's connections go to
+    /// Show which server of a farm receives a client's connections
     Whose {
-        /// Address of the client, with its port if that counts
+        /// Address of the client, with its port if a rule depends on it
         #[arg(value_name = "CLIENT_IP[:PORT]")]
         client: String,
-        /// The farm
+        /// Name of the farm module
         #[arg(value_name = "MODULE")]
         module: String,
     },
@@ -275,52 +278,54 @@ pub struct NodeArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum NodeCommand {
-    /// The next server has this node's name: it gets a first copy, and the former one is refused whenever it comes back
+    /// Let a new server take over a node's name; it gets a full copy, and the old server is refused
+    /// if it returns
     Replace(NodeReplaceArgs),
 }
 
 const NODE_REPLACE_EXAMPLES: &str = "\
 Examples:
-  node2 burnt down; on a node that is left:      understudy node replace node2
-  then let the new server in:                    understudy invite
-  and on it, with the code that was printed:     understudy join 10.0.0.1 CODE
+  After node2 is destroyed, on a surviving node:   understudy node replace node2
+  Then invite the new server:                      understudy invite
+  On the new server, with the printed code:        understudy join 10.0.0.1 CODE
 
-It is for a server whose disk is gone or is not to be trusted. One that was only off for a while just comes back:
-it gets what changed.";
+Use this if a server's disk is lost or cannot be trusted. A server that was only powered off needs
+no replacement: it is resynchronised when it returns.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = NODE_REPLACE_EXAMPLES)]
 pub struct NodeReplaceArgs {
-    /// The node, as `understudy status` names it; its server must be off
+    /// Name of the node, as shown by `understudy status`; its server must be powered off
     #[arg(value_name = "NODE")]
     pub node: String,
     #[command(flatten)]
-    pub pace: Pace,
+    pub pace: OperationOptions,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ShutdownArgs {
-    /// Give up waiting after this time; modules go on stopping
+    /// Stop waiting after this time; the modules continue to stop
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
     pub timeout: Duration,
-    /// Do nothing unless systemd says that the whole system is stopping: a restart of the daemon leaves modules alone
+    /// Do nothing unless systemd is shutting the system down, so that a daemon restart does not
+    /// affect modules
     #[arg(long)]
     pub with_system: bool,
-    /// Only say what would stop
+    /// Show what would be stopped, but change nothing
     #[arg(long)]
     pub dry_run: bool,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct SupportArgs {
-    /// The file to make; nothing secret is in it
+    /// File to create; it contains no secrets
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ReloadArgs {
-    /// Give up waiting after this time
+    /// Stop waiting after this time
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
     pub timeout: Duration,
 }
@@ -349,8 +354,9 @@ pub enum FenceCommand {
 }
 
 const NOTIFY_EXAMPLES: &str = "\
-Who is told is in [notify] of cluster.toml: a program, a webhook (Slack, Teams, ntfy, Gotify, PagerDuty, ...), mail. He is told when a
-module runs on another node, when nobody could take over, when it is down, and when all is well again.";
+Notifications are configured in [notify] in cluster.toml. They can be sent to a program, to a
+webhook (Slack, Teams, ntfy, Gotify, PagerDuty, ...) or by email. A notification is sent when a
+module moves to another node, is unprotected or is down, and when it recovers.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = NOTIFY_EXAMPLES)]
@@ -361,6 +367,6 @@ pub struct NotifyArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum NotifyCommand {
-    /// Tell everybody now that this is a test, from this node, and say whether it arrived
+    /// Send a test notification from this node to every channel, and report the results
     Test,
 }

@@ -1,4 +1,5 @@
-//! Arguments of what is done with one directory: replicated by hand, brought up to date, compared, made plain again.
+//! The arguments of the commands that work on one replicated directory: replication without a
+//! cluster, resync, verify, conflict copies and release.
 
 use super::{address, budget, duration, name, pattern, rate};
 use clap::Args;
@@ -9,28 +10,29 @@ use std::time::Duration;
 
 const MOUNT_EXAMPLES: &str = "\
 Examples:
-  Replicate a directory to the server at 10.0.0.2, where `understudy receive` runs:
+  Replicate a directory to the server at 10.0.0.2, where `understudy receive` is running:
     understudy mount /srv/data --to 10.0.0.2:7400 --key /etc/understudy/pair.key
 
-  Start although the other server is down, and bring it up to date when it comes:
+  Start while the secondary is down, and resynchronise it when it returns:
     understudy mount /srv/data --to 10.0.0.2:7400 --key /etc/understudy/pair.key --alone
 
-  Leave temporary files out, and give the replica a short name for `status`:
+  Exclude temporary files, and give the replica a short name for `status`:
     understudy mount /srv/data --to 10.0.0.2:7400 --key /etc/understudy/pair.key \\
       --exclude '/tmp/**' --name data
 
-The line `ready` on standard output says that the application may use DIR. After it comes a
-line for every change of state. SIGTERM writes everything out, unmounts and ends with code 0.";
+The command prints `ready` on standard output once the application may use DIR, and then one line
+for each change of state. On SIGTERM, it flushes all writes, unmounts and exits with 0.";
 
 const RECEIVE_EXAMPLES: &str = "\
 Examples:
-  Take the replica of a directory on this server's address 10.0.0.2:
+  Receive the replica of a directory on this server's address 10.0.0.2:
     understudy receive /srv/data --listen 10.0.0.2:7400 --key /etc/understudy/pair.key
 
-  Give up what lies in DIR because the other server has the good data:
+  Replace the existing content of DIR with the primary's data:
     understudy receive /srv/data --listen 10.0.0.2:7400 --key /etc/understudy/pair.key --discard-local
 
-The line `ready` on standard output says that the port is open. SIGTERM ends it cleanly with code 0.";
+The command prints `ready` on standard output once the port is open. On SIGTERM, it shuts down
+cleanly and exits with 0.";
 
 /// How the connection between the two servers is protected.
 #[derive(Clone, Debug, Args)]
@@ -39,7 +41,7 @@ pub struct Protection {
     /// Key file shared by both servers (mode 0600, see `understudy keygen`); encrypts all traffic
     #[arg(long, value_name = "FILE", required_unless_present_any = ["insecure", "passthrough"])]
     pub key: Option<PathBuf>,
-    /// No key: anybody who reaches the port can read and change the data
+    /// Use no key: any client that can reach the port can read and modify the data
     #[arg(long)]
     pub insecure: bool,
 }
@@ -47,10 +49,10 @@ pub struct Protection {
 #[derive(Clone, Debug, Args)]
 #[command(after_help = MOUNT_EXAMPLES)]
 pub struct MountArgs {
-    /// The directory to replicate; it may hold data already and keeps its path
+    /// Directory to replicate; it may already contain data, and its path does not change
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
-    /// The other server, where `understudy receive` listens
+    /// Address on which `understudy receive` listens on the secondary
     #[arg(long, value_name = "IP:PORT", value_parser = address, required_unless_present = "passthrough")]
     pub to: Option<SocketAddr>,
     #[command(flatten)]
@@ -58,34 +60,38 @@ pub struct MountArgs {
     /// Name for `status` and `sync` [default: DIR]
     #[arg(long, value_name = "NAME", value_parser = name)]
     pub name: Option<String>,
-    /// When a write is acknowledged: `memory`, when the other server has applied it; `disk`, when it is on the disks of
-    /// both; `fsync`, when it is on its way there, for applications that flush what matters; `async`, when
-    /// it is here, for servers far apart: the last second may be lost with this one. In all others fsync waits for both disks,
-    /// but sync(2) and syncfs do not. Stores to shared mappings count as writes when they are written back, about once a second
+    /// When a write is acknowledged: `memory`, once the secondary has applied it; `disk`, once it
+    /// is on the disks of both servers; `fsync`, once it is queued for the secondary (for
+    /// applications that flush important data); `async`, once it is applied locally (for distant
+    /// servers; the last second of writes may be lost if the primary fails). In every mode except
+    /// `async`, fsync waits for both disks, but sync(2) and syncfs do not. Stores to shared
+    /// mappings count as writes when they are written back, about once a second
     #[arg(long, value_name = "MODE", default_value = "memory")]
     pub ack: Ack,
-    /// Start without the other server, and remember what it misses
+    /// Start without waiting for the secondary, and track the changes for a later resync
     #[arg(long)]
     pub alone: bool,
-    /// Leave out paths that match, from the top of DIR: `/cache/**` (`**` crosses folders); may be repeated
+    /// Exclude matching paths, anchored at the root of DIR, such as `/cache/**` (`**` matches
+    /// across directories); may be repeated
     #[arg(long, value_name = "PATTERN", value_parser = pattern)]
     pub exclude: Vec<String>,
-    /// Keep the processor awake while replicating: faster answers, more power
+    /// Keep the CPU awake while replicating, for lower latency at the cost of more power
     #[arg(long)]
     pub low_latency: bool,
     /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the kernel refuses it, or `plain`
     #[arg(long, value_name = "NAME", default_value = "io_uring")]
     pub transport: Transport,
-    /// Allow idmapped mounts of the directory, for containers with users of their own (Linux 6.12)
+    /// Allow idmapped mounts of the directory, for containers with user namespaces (requires Linux
+    /// 6.12)
     #[arg(long)]
     pub idmap: bool,
-    /// Silence after which the other server counts as lost
+    /// Time without a response after which the secondary is considered lost
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
     pub peer_timeout: Duration,
-    /// Most that a resync sends in a second, such as 50MiB/s [default: what link and disks give]
+    /// Maximum resync rate, such as 50MiB/s [default: unlimited]
     #[arg(long, value_name = "SIZE/s", value_parser = rate)]
     pub resync_max_rate: Option<u64>,
-    /// The same file system layer with neither replication nor journal, for measurements
+    /// Mount the file system layer without replication or activity log, for benchmarks
     #[arg(long, hide = true)]
     pub passthrough: bool,
 }
@@ -93,10 +99,10 @@ pub struct MountArgs {
 #[derive(Clone, Debug, Args)]
 #[command(after_help = RECEIVE_EXAMPLES)]
 pub struct ReceiveArgs {
-    /// The directory that becomes the replica; while this runs it can be read here, not written
+    /// Directory that holds the replica; it is read-only while this command runs
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
-    /// Address and port of this server that the other one connects to
+    /// Address and port on which to listen for the primary
     #[arg(long, value_name = "IP:PORT", value_parser = address)]
     pub listen: SocketAddr,
     /// Key file shared by both servers (mode 0600, see `understudy keygen`); encrypts all traffic
@@ -107,65 +113,65 @@ pub struct ReceiveArgs {
         conflicts_with = "insecure"
     )]
     pub key: Option<PathBuf>,
-    /// No key: anybody who reaches the port can read and change the data
+    /// Use no key: any client that can reach the port can read and modify the data
     #[arg(long)]
     pub insecure: bool,
     /// Name for `status` [default: DIR]
     #[arg(long, value_name = "NAME", value_parser = name)]
     pub name: Option<String>,
-    /// Give up data in DIR that is no replica of the sender's; without it such a DIR is refused
+    /// Replace data in DIR that is unrelated to the primary's or has diverged from it; otherwise
+    /// the primary is refused
     #[arg(long)]
     pub discard_local: bool,
     /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the kernel refuses it, or `plain`
     #[arg(long, value_name = "NAME", default_value = "io_uring")]
     pub transport: Transport,
-    /// Bytes that the state before a resync may take while the resync runs, 0 to keep none of it [default: half of
-    /// what is free]
+    /// Size limit for the pre-resync snapshot, or 0 to take none [default: half of the free space]
     #[arg(long, value_name = "SIZE", value_parser = budget)]
     pub keep_budget: Option<u64>,
-    /// Silence after which the other server counts as lost
+    /// Time without a response after which the primary is considered lost
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
     pub peer_timeout: Duration,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct SyncArgs {
-    /// The replica, as `understudy status` names it
+    /// Name of the module or replica, as shown by `understudy status`
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Of a module with several directories only this one, by its name or path [default: all]
+    /// Only this directory of the module, by name or path [default: all]
     #[arg(long, value_name = "DIR")]
     pub directory: Option<String>,
-    /// Give up waiting after this time
+    /// Stop waiting after this time
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
     pub timeout: Duration,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ResyncArgs {
-    /// The replica, as `understudy status` names it
+    /// Name of the module or replica, as shown by `understudy status`
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Of a module with several directories only this one, by its name or path [default: all]
+    /// Only this directory of the module, by name or path [default: all]
     #[arg(long, value_name = "DIR")]
     pub directory: Option<String>,
-    /// Compare everything, whatever change tracking says. Unexplained differences on the secondary
-    /// are saved as a conflict copy before they are overwritten
+    /// Compare everything, not only the regions in the activity log. Unexplained differences on the
+    /// secondary are saved as a conflict copy before they are overwritten
     #[arg(long)]
     pub full: bool,
     /// With --full: overwrite the secondary without saving a conflict copy
     #[arg(long, requires = "full")]
     pub no_preserve: bool,
-    /// Only say what a resync would have to look at
+    /// Show how much a resync would have to compare, but do not start one
     #[arg(long, conflicts_with_all = ["full", "no_wait"])]
     pub estimate: bool,
-    /// Do not wait for the end
+    /// Do not wait for the resync to complete
     #[arg(long)]
     pub no_wait: bool,
-    /// The same as --estimate
+    /// Same as --estimate
     #[arg(long, conflicts_with_all = ["full", "no_wait"])]
     pub dry_run: bool,
-    /// Give up waiting after this time; the resync goes on
+    /// Stop waiting after this time; the resync continues
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = duration)]
     pub timeout: Duration,
 }
@@ -187,20 +193,20 @@ where the directory is mounted. Ctrl-C stops the comparison.";
 #[derive(Clone, Debug, Args)]
 #[command(after_help = VERIFY_EXAMPLES)]
 pub struct VerifyArgs {
-    /// The replica, as `understudy status` names it
+    /// Name of the module or replica, as shown by `understudy status`
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Of a module with several directories only this one, by its name or path [default: all]
+    /// Only this directory of the module, by name or path [default: all]
     #[arg(long, value_name = "DIR")]
     pub directory: Option<String>,
-    /// Overwrite what differs with the source's version, after saving it as a conflict copy
+    /// Overwrite the differences with the source's version, after saving them as a conflict copy
     #[arg(long)]
     pub repair: bool,
     /// The node that has the correct data [default: the primary]. Naming the secondary swaps the
     /// roles, which restarts the application. Without a cluster: `primary` or `secondary`
     #[arg(long, value_name = "NODE", requires = "repair")]
     pub source: Option<String>,
-    /// Save both versions of what differs, as a conflict copy on each node
+    /// Save both versions of the differences, as a conflict copy on each node
     #[arg(long)]
     pub preserve: bool,
     /// Repair without a conflict copy; the overwritten version is lost
@@ -209,19 +215,19 @@ pub struct VerifyArgs {
     /// Compare and show what would be done, but change nothing
     #[arg(long, conflicts_with = "no_wait")]
     pub dry_run: bool,
-    /// Read from the disks, past the page caches
+    /// Read from the disks, bypassing the page caches
     #[arg(long)]
     pub direct: bool,
-    /// Most that each server reads in a second, such as 50MiB/s [default: what the disks give]
+    /// Maximum read rate on each server, such as 50MiB/s [default: unlimited]
     #[arg(long, value_name = "SIZE/s", value_parser = rate)]
     pub max_rate: Option<u64>,
-    /// Do not wait for the end; `understudy status` shows how far it is
+    /// Do not wait for completion; `understudy status` shows the progress
     #[arg(long, conflicts_with = "stop")]
     pub no_wait: bool,
-    /// Stop the one that runs
+    /// Stop the running verify
     #[arg(long, conflicts_with_all = ["repair", "direct", "max_rate", "preserve", "dry_run"])]
     pub stop: bool,
-    /// Stop after this time
+    /// Stop the comparison after this time
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration)]
     pub timeout: Duration,
 }
@@ -237,53 +243,55 @@ impl VerifyArgs {
 
 const RELEASE_EXAMPLES: &str = "\
 Examples:
-  Everything here, before understudy goes:    systemctl stop understudy; understudy release
-  One module that is not configured any more: understudy release db
+  Release all directories before uninstalling:    systemctl stop understudy; understudy release
+  Release a module that is no longer configured:  understudy release db
 
-Your files stay as they are; what goes is the read-only cover and what understudy remembers in and of the directory.
-Modules have to be stopped here, and the daemon too while it knows them. Removing the package does this by itself.";
+Your files are not changed. The command removes the read-only mount and Understudy's metadata about
+the directory. The modules must be stopped on this node, and so must the daemon if they are still in
+its configuration. Removing the package runs this command automatically.";
 
-/// What may go with it.
+/// The losses that an operator can accept when releasing a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Gone {
-    /// That this copy was never finished will not be known any more
+pub enum ReleaseLoss {
+    /// Lose the record that this copy is only partly resynchronised
     Inconsistent,
-    /// Data that gave way and is kept in the directory is removed
+    /// Delete the conflict copies stored in the directory
     Kept,
 }
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = RELEASE_EXAMPLES)]
 pub struct ReleaseArgs {
-    /// Replicas, by the names of their modules [default: all of this node]
+    /// Modules or replicas to release [default: all on this node]
     #[arg(value_name = "NAME")]
     pub names: Vec<String>,
-    /// What may be lost; it is refused, with the word, where one is needed
+    /// Confirm a loss; if one is required, the command is refused and shows the value to use
     #[arg(long, value_name = "WORD")]
-    pub accept: Vec<Gone>,
-    /// Only say which directories that would be, or what still runs
+    pub accept: Vec<ReleaseLoss>,
+    /// Show which directories would be released, or what is still running, but change nothing
     #[arg(long)]
     pub dry_run: bool,
 }
 
 const KEPT_EXAMPLES: &str = "\
 Examples:
-  List what is kept of all modules and replicas: understudy kept
-  Of one:                                        understudy kept data
-  Copy a kept tree to where it can be used:      understudy kept data export 20260102T030405Z-0a1b2c3d /srv/old
-  Remove a kept tree for good:                   understudy kept data remove 20260102T030405Z-0a1b2c3d
+  List all conflict copies:         understudy kept
+  List those of one module:         understudy kept data
+  Export a conflict copy:           understudy kept data export 20260102T030405Z-0a1b2c3d /srv/old
+  Delete a conflict copy:           understudy kept data remove 20260102T030405Z-0a1b2c3d
 
-Kept is whatever one server gave up for the other's data: changes of a server that went on alone, and files that
-were no copy at all. It lies on that server, beside the data, and takes room there until it is removed. The
-directory that `export` makes, on the same server, has the files with their owners and times; of a whole tree an
-application can be started on it.
+A conflict copy holds data that was replaced by the other server's: changes made during a split
+brain, or files that were in the directory before replication began. It is stored in the replicated
+directory's file system on that server, and uses space until it is removed. `export` copies it to a
+directory on the same server, preserving owners and times. If it is a complete copy, an application
+can be started on the exported directory.
 
-  Put back what a copy was before a resync that is cut off for good: understudy kept data restore
+  Restore the pre-resync snapshot:  understudy kept data restore
 
-While a resync makes a copy that was whole into a newer one, what it changes is saved. When the other server
-is lost before the end, the copy can be made again what it was: outdated, but whole.
+While a resync updates a consistent copy, the old data is saved in a snapshot. If the primary is
+lost before the resync completes, `restore` returns the copy to that outdated but consistent state.
 
-  Let a resync proceed although its conflict copy does not fit: understudy kept data waive
+  Skip a copy that does not fit:    understudy kept data waive
 
 A resync waits until the data that only the secondary has is preserved. `waive` discards that data
 permanently. Copy what you need from the secondary's directory first.";
@@ -291,7 +299,8 @@ permanently. Copy what you need from the secondary's directory first.";
 #[derive(Clone, Debug, Args)]
 #[command(after_help = KEPT_EXAMPLES)]
 pub struct KeptArgs {
-    /// The replica [default: all], then `export ID DIR` to copy one, `remove ID` to remove it, `restore` or `waive`
+    /// Module or replica [default: all], optionally followed by `export ID DIR`, `remove ID`,
+    /// `restore` or `waive`
     #[arg(value_name = "[NAME] [export ID DIR | remove ID | restore | waive", num_args = 0..=4)]
     pub words: Vec<String>,
     /// The node for `restore` [default: this one] or `waive` [default: the secondary]

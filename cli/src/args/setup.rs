@@ -1,6 +1,6 @@
-//! Arguments of what makes, imports, checks and carries a configuration.
+//! The arguments of the commands that create, import, check and distribute a configuration.
 
-use super::Pace;
+use super::OperationOptions;
 use clap::{Args, Subcommand};
 use cluster::invite::Code;
 use std::net::{IpAddr, SocketAddr};
@@ -15,47 +15,48 @@ pub struct ConfigArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Find every mistake before anything starts; ends with code 2 if there is one
+    /// Report all configuration errors; exits with 2 if there are any
     Check(ConfigCheckArgs),
-    /// Show what differs between this node's configuration and the other nodes'
+    /// Show the differences between this node's configuration and the other nodes'
     Diff(ConfigDiffArgs),
-    /// Carry this node's configuration to the other nodes, which take it in at once
+    /// Copy this node's configuration to the other nodes, which reload it immediately
     Push(ConfigPushArgs),
 }
 
 const CONFIG_CHECK_EXAMPLES: &str = "\
 Examples:
-  Everything in /etc/understudy, and this machine:   understudy config check
-  One module's file while it is being written:       understudy config check modules/db/module.toml
+  Check /etc/understudy and this machine:   understudy config check
+  Check one module's file:                  understudy config check modules/db/module.toml
 
-Every mistake is a line of its own: file, line and key, what is there, and what was expected. Where a daemon
-runs, what has to be the same on all nodes is compared as well, unless files are named.";
+Each error is reported on its own line, with the file, line and key, and the value found and
+expected. If the daemon is running and no files are given, the settings that must be equal on all
+nodes are compared too.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CONFIG_CHECK_EXAMPLES)]
 pub struct ConfigCheckArgs {
-    /// Only these files [default: all of the configuration, and whether this machine has what it needs]
+    /// Check only these files [default: the whole configuration and this machine's prerequisites]
     #[arg(value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// Check this machine as the node of that name [default: the node whose address it has]
+    /// Check this machine as the named node [default: the node that has this machine's address]
     #[arg(long, value_name = "NAME", conflicts_with = "files")]
     pub node: Option<String>,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ConfigDiffArgs {
-    /// Only this node
+    /// Compare only with this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ConfigPushArgs {
-    /// Only to this node
+    /// Push only to this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
     #[command(flatten)]
-    pub pace: Pace,
+    pub pace: OperationOptions,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -66,51 +67,57 @@ pub struct ModuleCommandArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ModuleCommand {
-    /// List the applications that there are ready modules for, and what each wants to know
+    /// List the available module templates and their settings
     Templates(TemplatesArgs),
-    /// Make a module from a template, and check it
+    /// Create a module from a template, and check it
     Create(CreateArgs),
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct TemplatesArgs {
-    /// Only this one, with all its keys
+    /// Show only this template, with all its settings
     #[arg(value_name = "TEMPLATE")]
     pub name: Option<String>,
 }
 
 const CREATE_EXAMPLES: &str = "\
 Examples:
-  See what a template wants to know:   understudy module templates postgresql
-  Make a module of it:                 understudy module create db --from postgresql --set address=10.0.0.100/24
-  Keep a service alive as it runs now: understudy module create shop --from-unit shop.service --set address=10.0.0.100/24
-  Only look at what would be written:  understudy module create db --from mirror --set directory=/srv/db --dry-run
+  Show the settings of a template:
+    understudy module templates postgresql
+  Create a module from it:
+    understudy module create db --from postgresql --set address=10.0.0.100/24
+  Create a module from a running service:
+    understudy module create shop --from-unit shop.service --set address=10.0.0.100/24
+  Print the files without writing them:
+    understudy module create db --from mirror --set directory=/srv/db --dry-run
 
-The files go to modules/NAME in the configuration directory; what is there is never overwritten. Then carry it to
-the other nodes with `understudy config push`. What is not set and can be found out is: the nodes, where a database has its data.";
+The files are written to modules/NAME in the configuration directory; existing files are never
+overwritten. Copy them to the other nodes with `understudy config push`. Settings that you omit are
+detected where possible, such as the nodes and a database's data directory.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CREATE_EXAMPLES)]
 pub struct CreateArgs {
-    /// What the module is called
+    /// Name of the new module
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// The template
+    /// Template to use
     #[arg(long, value_name = "TEMPLATE", required_unless_present = "from_unit")]
     pub from: Option<String>,
-    /// A service of systemd on this machine: what it writes and where it listens is found out while it runs. It is neither changed nor stopped
+    /// Running systemd service whose data directories and ports are detected; it is neither changed
+    /// nor stopped
     #[arg(long, value_name = "UNIT", conflicts_with = "from")]
     pub from_unit: Option<String>,
-    /// A value that the template wants; may be repeated
+    /// Value for a setting of the template; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = setting)]
     pub set: Vec<(String, String)>,
-    /// Only print the files
+    /// Print the files instead of writing them
     #[arg(long)]
     pub dry_run: bool,
 }
 
-fn setting(word: &str) -> Result<(String, String), String> {
-    match word.split_once('=') {
+fn setting(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
             Ok((key.trim().to_owned(), value.to_owned()))
         }
@@ -120,10 +127,12 @@ fn setting(word: &str) -> Result<(String, String), String> {
 
 const INIT_EXAMPLES: &str = "\
 Examples:
-  This machine is the first node, and is called as it is:   understudy init --name shop --address 10.0.0.1
-  On two networks, with a name of its own:                  understudy init --name shop --node alpha=10.0.0.1,10.1.0.1
+  Make this machine the first node, named after its host name:
+    understudy init --name shop --address 10.0.0.1
+  Choose the node name, and use two networks:
+    understudy init --name shop --node alpha=10.0.0.1,10.1.0.1
 
-Say it on one machine only. Others get everything with `understudy invite` here and `understudy join` there.";
+Run this on one machine only. To add others, run `understudy invite` here and `understudy join` there.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = INIT_EXAMPLES)]
@@ -131,7 +140,7 @@ pub struct InitArgs {
     /// Name of the cluster
     #[arg(long, value_name = "NAME")]
     pub name: String,
-    /// This machine's addresses, in order of networks [default: the one that it reaches others from]
+    /// Addresses of this machine, one per network, in order [default: its outgoing address]
     #[arg(
         long,
         value_name = "IP[,IP]...",
@@ -139,88 +148,93 @@ pub struct InitArgs {
         conflicts_with = "node"
     )]
     pub address: Vec<IpAddr>,
-    /// A node with its addresses, in order of networks; the others join by themselves, or are named here, too
+    /// A node and its addresses, one per network, in order; other nodes can be listed too, or can
+    /// join later
     #[arg(long, value_name = "NAME=IP[,IP]...", value_parser = node)]
     pub node: Vec<NewNode>,
-    /// Only print the file
+    /// Print the file instead of writing it
     #[arg(long)]
     pub dry_run: bool,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ConsoleArgs {
-    /// On a server without a cluster: where its set-up is served [default: the address that it reaches others from]
+    /// On a server without a cluster: address on which to serve the setup page [default: its
+    /// outgoing address]
     #[arg(long, value_name = "IP")]
     pub address: Option<IpAddr>,
 }
 
 const INVITE_EXAMPLES: &str = "\
 Examples:
-  A second server:               understudy invite
-  A witness on a third machine:  understudy invite --witness
+  Invite a second server:                 understudy invite
+  Invite a witness on a third machine:    understudy invite --witness
 
-It prints the command for the other machine, with a code that is good for one machine and ten minutes, and waits.
-The code may be said aloud: who hears it later can do nothing with it, and five wrong ones end the invitation.";
+This prints the command to run on the other machine, and waits. The code is valid for one machine
+and ten minutes. It is safe to read it out, because it is useless once it has been used. Five wrong
+codes cancel the invitation.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = INVITE_EXAMPLES)]
 pub struct InviteArgs {
-    /// Invite the witness: it votes when the nodes have lost each other, and gets no key but its own
+    /// Invite a witness, which arbitrates when the nodes cannot reach each other; it receives only
+    /// the witness key
     #[arg(long)]
     pub witness: bool,
-    /// Take the invitation back after this time, at most ten minutes
+    /// Cancel the invitation after this time, at most ten minutes
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = super::duration)]
     pub timeout: Duration,
 }
 
 const JOIN_EXAMPLES: &str = "\
 Examples:
-  As `understudy invite` printed it:    understudy join 10.0.0.1 4821-7093
-  This machine has several networks:    understudy join 10.0.0.1 4821-7093 --address 10.0.0.2,10.1.0.2";
+  As printed by `understudy invite`:   understudy join 10.0.0.1 4821-7093
+  With several networks:               understudy join 10.0.0.1 4821-7093 --address 10.0.0.2,10.1.0.2";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = JOIN_EXAMPLES)]
 pub struct JoinArgs {
-    /// The node on which `understudy invite` was said
-    #[arg(value_name = "IP[:PORT]", value_parser = cluster::invite::host_at)]
+    /// Address of the node on which `understudy invite` is running
+    #[arg(value_name = "IP[:PORT]", value_parser = cluster::invite::parse_host_address)]
     pub to: SocketAddr,
-    /// The digits that it printed
+    /// Invitation code that it printed
     #[arg(value_name = "CODE")]
     pub code: Code,
-    /// Name of this node [default: the machine's]
+    /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME", value_parser = name)]
     pub name: Option<String>,
-    /// This machine's addresses, in the order of networks [default: those from which the other node is reached]
+    /// Addresses of this machine, one per network, in order [default: those from which the other
+    /// node is reached]
     #[arg(long, value_name = "IP[,IP]...", value_delimiter = ',')]
     pub address: Vec<IpAddr>,
-    /// The configuration that is here gives way; it is kept beside the new one
+    /// Replace the existing configuration; the old one is saved next to the new one
     #[arg(long)]
     pub replace: bool,
 }
 
-fn name(word: &str) -> Result<String, String> {
-    if cluster::config::is_name(word) {
-        Ok(word.to_owned())
+fn name(text: &str) -> Result<String, String> {
+    if cluster::config::is_name(text) {
+        Ok(text.to_owned())
     } else {
         Err("expected letters, digits, `.`, `_` and `-`".into())
     }
 }
 
-/// A node as `init` is told of it.
+/// A node specified on the command line of `init`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewNode {
-    /// Its name.
+    /// The name of the node.
     pub name: String,
-    /// In order of networks.
+    /// Its addresses, one per network, in order.
     pub addresses: Vec<IpAddr>,
 }
 
-fn node(word: &str) -> Result<NewNode, String> {
+fn node(text: &str) -> Result<NewNode, String> {
     let expected = || {
         "expected a name and addresses, such as alpha=10.0.0.1 or alpha=10.0.0.1,10.1.0.1"
             .to_owned()
     };
-    let (name, addresses) = word.split_once('=').ok_or_else(expected)?;
+    let (name, addresses) = text.split_once('=').ok_or_else(expected)?;
     let addresses: Result<Vec<IpAddr>, _> = addresses.split(',').map(str::parse).collect();
     match addresses {
         Ok(addresses) if !name.is_empty() => Ok(NewNode {
@@ -231,18 +245,18 @@ fn node(word: &str) -> Result<NewNode, String> {
     }
 }
 
-// Arguments of the way over from other products.
+// The arguments for importing from other products.
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:
-  A module of SafeKit, with its scripts:   understudy import safekit /opt/safekit/modules/crm
-  With its nodes and their addresses:      understudy import safekit crm --cluster cluster.xml
-  Only look at what would be written:      understudy import safekit crm --dry-run
-  An address that keepalived moves, and a directory that is to be on both servers:
-                                           understudy import keepalived keepalived.conf --directory /srv/a
+  Import a SafeKit module with its scripts:   understudy import safekit /opt/safekit/modules/crm
+  Also import its nodes and addresses:        understudy import safekit crm --cluster cluster.xml
+  Print the files without writing them:       understudy import safekit crm --dry-run
+  Import a keepalived address, and add a replicated directory:
+    understudy import keepalived keepalived.conf --directory /srv/a
 
-The other product is only read. What needs a human is a line that begins with `to do`, here and in the
-module's README.md.";
+The other product's files are only read. Items that need manual work are listed on lines that begin
+with `to do`, both in the output and in the module's README.md.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = IMPORT_EXAMPLES)]
@@ -253,25 +267,25 @@ pub struct ImportArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ImportFrom {
-    /// From a module of SafeKit: its userconfig.xml, and the scripts beside it
+    /// Import a SafeKit module: its userconfig.xml and its scripts
     Safekit(SafekitArgs),
-    /// From an instance of keepalived.conf: its addresses, checks and scripts
+    /// Import an instance from keepalived.conf: its addresses, checks and scripts
     Keepalived(KeepalivedArgs),
 }
 
-/// What every import takes.
+/// The options shared by all importers.
 #[derive(Clone, Debug, Args)]
 pub struct ImportOptions {
-    /// What the new module is called [default: as it was]
+    /// Name of the new module [default: the original name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Where it runs [default: the nodes of cluster.toml]
+    /// Nodes on which it runs [default: the nodes in cluster.toml]
     #[arg(long, value_name = "NODE,NODE", value_delimiter = ',')]
     pub nodes: Vec<String>,
-    /// A directory that is to be on both servers, beside those that are replicated already; may be repeated
+    /// Additional directory to replicate; may be repeated
     #[arg(long, value_name = "DIR")]
     pub directory: Vec<String>,
-    /// Only print the files
+    /// Print the files instead of writing them
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -281,7 +295,7 @@ pub struct SafekitArgs {
     /// userconfig.xml, or the module's directory: /opt/safekit/modules/NAME, or an unpacked NAME.safe
     #[arg(value_name = "PATH")]
     pub path: PathBuf,
-    /// SafeKit's cluster.xml: says what the nodes are called, and their addresses
+    /// SafeKit's cluster.xml, which provides the node names and addresses
     #[arg(long, value_name = "FILE")]
     pub cluster: Option<PathBuf>,
     #[command(flatten)]
@@ -290,10 +304,11 @@ pub struct SafekitArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct KeepalivedArgs {
-    /// The file, of the server where this is said
+    /// The keepalived.conf of this server
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Which vrrp_instance, or vrrp_sync_group, where there are several: each becomes a module of its own
+    /// The vrrp_instance or vrrp_sync_group to import if there are several; each becomes a separate
+    /// module
     #[arg(long, value_name = "NAME")]
     pub instance: Option<String>,
     #[command(flatten)]

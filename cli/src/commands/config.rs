@@ -1,5 +1,9 @@
-//! `understudy config`: the configuration of a node, checked without its daemon, compared and carried with it. `reload`: the daemon takes
-//! in what has changed in the files. `notify test`: needs no daemon, so that it can be tried while the file is written.
+//! The configuration commands.
+//!
+//! - `config check` validates a node's configuration and needs no daemon. `config diff` and `config
+//!   push` compare and distribute it through the daemon.
+//! - `reload` makes the daemon apply changes in the files.
+//! - `notify test` needs no daemon, so that it can be used while the file is being edited.
 
 use crate::args::{
     ConfigArgs, ConfigCheckArgs, ConfigCommand, ConfigDiffArgs, ConfigPushArgs, Global, NotifyArgs,
@@ -7,18 +11,19 @@ use crate::args::{
 };
 use crate::{node, output};
 use cluster::api::{
-    Change, Changes, Compared, Diff, Differences, Pushed, PushedTo, Request, Taken,
+    ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigPushResponse, Diff,
+    NodePushResult, PushOutcome, Request,
 };
-use cluster::config::check::{self, ConfigFinding, Severity, check_local, nodes_here};
+use cluster::config::check::{self, ConfigFinding, Severity, check_local, local_nodes};
 use cluster::config::load::{CLUSTER_FILE, MODULE_FILE, load_cluster_file, load_module_file};
 use cluster::config::{Cluster, Module, Problem, load_all, load_cluster};
 use cluster::notify;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-pub fn config(args: &ConfigArgs, global: &Global) -> Outcome {
+pub fn config(args: &ConfigArgs, global: &Global) -> EngineResult {
     match &args.command {
         ConfigCommand::Check(args) => check(args, global),
         ConfigCommand::Diff(args) => diff(args, global),
@@ -26,26 +31,26 @@ pub fn config(args: &ConfigArgs, global: &Global) -> Outcome {
     }
 }
 
-/// What was found, and in how much.
+/// The result of a configuration check, with the number of valid modules.
 #[derive(Default)]
-struct Report {
+struct CheckReport {
     problems: Vec<Problem>,
     findings: Vec<ConfigFinding>,
     modules: usize,
 }
 
-fn check(args: &ConfigCheckArgs, global: &Global) -> Outcome {
+fn check(args: &ConfigCheckArgs, global: &Global) -> EngineResult {
     let report = if args.files.is_empty() {
-        let mut report = directory(&global.config, args)?;
-        report.findings.extend(between_nodes(global)?);
+        let mut report = check_directory(&global.config, args)?;
+        report.findings.extend(compare_nodes(global)?);
         report
     } else {
-        files(&args.files, &global.config)?
+        check_files(&args.files, &global.config)?
     };
     if global.json {
-        let sound = report.mistakes() == 0;
+        let is_valid = report.error_count() == 0;
         let (problems, findings) = (&report.problems, &report.findings);
-        output::object(&json!({ "ok": sound, "problems": problems, "findings": findings }));
+        output::object(&json!({ "ok": is_valid, "problems": problems, "findings": findings }));
     } else {
         report
             .problems
@@ -60,13 +65,13 @@ fn check(args: &ConfigCheckArgs, global: &Global) -> Outcome {
         Some(failure) => Err(failure),
         None if global.json => Ok(()),
         None => {
-            let (count, what) = if args.files.is_empty() {
+            let (count, noun) = if args.files.is_empty() {
                 (report.modules, "module")
             } else {
                 (args.files.len(), "file")
             };
             output::line(&format!(
-                "no mistakes found ({count} {what}{})",
+                "no errors found ({count} {noun}{})",
                 if count == 1 { "" } else { "s" }
             ));
             Ok(())
@@ -74,57 +79,58 @@ fn check(args: &ConfigCheckArgs, global: &Global) -> Outcome {
     }
 }
 
-/// What has to be the same on all nodes and is not, where a daemon runs that can ask them.
-fn between_nodes(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
-    let Compared {
+/// Returns the differences in settings that must be equal on all nodes. The result is empty if no
+/// daemon is running to query them.
+fn compare_nodes(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
+    let ConfigComparison {
         mut findings,
         unreachable,
         ..
-    } = match node::ask(global, &Request::ConfigFacts {}, node::ANSWER) {
-        Err(failure) if node::is_away(&failure) => return Ok(Vec::new()),
-        answer => answer?,
+    } = match node::call(global, &Request::ConfigFacts {}, node::REQUEST_TIMEOUT) {
+        Err(failure) if node::is_daemon_down(&failure) => return Ok(Vec::new()),
+        response => response?,
     };
-    findings.extend(unreachable.into_iter().map(|one| ConfigFinding {
+    findings.extend(unreachable.into_iter().map(|entry| ConfigFinding {
         severity: Severity::Note,
-        subject: format!("node {}", one.node),
-        text: format!("not compared with this node: {}", one.error),
-        cure: String::new(),
+        subject: format!("node {}", entry.node),
+        text: format!("not compared with this node: {}", entry.error),
+        hint: String::new(),
     }));
     Ok(findings)
 }
 
-/// Lines with `-` are here, lines with `+` there.
-fn diff(args: &ConfigDiffArgs, global: &Global) -> Outcome {
-    let answer: Differences = node::ask(
+/// Prints the differences. Lines with `-` are from this node, and lines with `+` from the other.
+fn diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
+    let response: ConfigDiffResponse = node::call(
         global,
         &Request::ConfigDiff {
             node: args.node.clone(),
         },
-        node::ANSWER,
+        node::REQUEST_TIMEOUT,
     )?;
-    if let (true, Some(name)) = (answer.nodes.is_empty(), &args.node) {
-        let why = format!("there is no other node {name}");
+    if let (true, Some(name)) = (response.nodes.is_empty(), &args.node) {
+        let reason = format!("there is no other node {name}");
         return Err(Failure::new(
             FailureKind::Usage,
             "cannot compare",
-            why,
+            reason,
             "see `understudy status`",
         ));
     }
     if global.json {
-        output::object(&answer);
+        output::object(&response);
     }
-    for one in &answer.nodes {
-        match &one.diff {
-            Diff::Text(text) if !global.json => tell_diff(&one.node, text),
+    for entry in &response.nodes {
+        match &entry.diff {
+            Diff::Text(text) if !global.json => print_diff(&entry.node, text),
             Diff::Text(_) => {}
             Diff::Unknown { error } => {
-                let cure = "see whether its daemon runs and can be reached";
+                let hint = "check that its daemon is running and reachable";
                 return Err(Failure::new(
                     FailureKind::Failed,
-                    format!("cannot compare with {}", one.node),
+                    format!("cannot compare with {}", entry.node),
                     error,
-                    cure,
+                    hint,
                 ));
             }
         }
@@ -132,53 +138,57 @@ fn diff(args: &ConfigDiffArgs, global: &Global) -> Outcome {
     Ok(())
 }
 
-fn tell_diff(name: &str, diff: &str) {
+fn print_diff(name: &str, diff: &str) {
     if diff.is_empty() {
-        output::line(&format!("{name}: no difference"));
+        output::line(&format!("{name}: no differences"));
     } else {
         output::line(&format!("{name}: differs (- here, + there)"));
         output::text(diff);
     }
 }
 
-fn push(args: &ConfigPushArgs, global: &Global) -> Outcome {
+fn push(args: &ConfigPushArgs, global: &Global) -> EngineResult {
     let request = Request::ConfigPush {
         node: args.node.clone(),
         dry_run: args.pace.dry_run,
     };
-    let answer: Pushed = node::ask(global, &request, args.pace.timeout)?;
+    let response: ConfigPushResponse = node::call(global, &request, args.pace.timeout)?;
     if global.json {
-        output::object(&answer);
+        output::object(&response);
         return Ok(());
     }
-    answer
+    response
         .here
         .iter()
-        .flat_map(|here| &here.changes)
-        .for_each(|change| output::line(&format!("here: {}", reload_words(change))));
-    for PushedTo { node, answer } in &answer.nodes {
-        match answer {
-            Taken::Differs(diff) => tell_diff(node, diff),
-            Taken::Changed(Changes { changes, .. }) => {
-                let before = if changes.is_empty() {
-                    ", and had it before"
+        .flat_map(|local| &local.changes)
+        .for_each(|change| output::line(&format!("here: {}", format_change(change))));
+    for NodePushResult {
+        node,
+        answer: response,
+    } in &response.nodes
+    {
+        match response {
+            PushOutcome::Differs(diff) => print_diff(node, diff),
+            PushOutcome::Changed(ConfigChanges { changes, .. }) => {
+                let suffix = if changes.is_empty() {
+                    " (unchanged)"
                 } else {
                     ""
                 };
                 output::line(&format!(
-                    "{node}: has the configuration of this node now{before}"
+                    "{node}: now has this node's configuration{suffix}"
                 ));
                 changes
                     .iter()
-                    .for_each(|change| output::line(&format!("  {}", reload_words(change))));
+                    .for_each(|change| output::line(&format!("  {}", format_change(change))));
             }
         }
     }
     Ok(())
 }
 
-impl Report {
-    fn mistakes(&self) -> usize {
+impl CheckReport {
+    fn error_count(&self) -> usize {
         self.problems.len() + self.errors().count()
     }
 
@@ -188,100 +198,101 @@ impl Report {
             .filter(|finding| finding.severity == Severity::Error)
     }
 
-    /// The first mistake stands for all in the one line of the failure.
+    /// Returns a failure that quotes the first error, or `None` if there are no errors.
     fn failure(&self) -> Option<Failure> {
         let first = self
             .problems
             .first()
             .map(Problem::to_string)
-            .or_else(|| self.errors().next().map(words))?;
-        let why = match self.mistakes() {
+            .or_else(|| self.errors().next().map(format_finding))?;
+        let reason = match self.error_count() {
             1 => first,
             count => format!("{first} (and {} more)", count - 1),
         };
-        let cure = "correct it, then run `understudy config check` again";
+        let hint = "correct it, then run `understudy config check` again";
         Some(Failure::new(
             FailureKind::Usage,
-            "the configuration has mistakes",
-            why,
-            cure,
+            "the configuration has errors",
+            reason,
+            hint,
         ))
     }
 }
 
-/// A finding without its severity and its cure: the failure has its own.
-fn words(finding: &ConfigFinding) -> String {
+/// Formats a finding without its severity and hint, because the failure supplies its own.
+fn format_finding(finding: &ConfigFinding) -> String {
     format!("{}: {}", finding.subject, finding.text)
 }
 
-/// Everything in a configuration directory, and this machine if it is one of the nodes.
-fn directory(dir: &Path, args: &ConfigCheckArgs) -> Result<Report, Failure> {
-    let mut report = Report::default();
+/// Checks a whole configuration directory, and this machine if it is one of the nodes.
+fn check_directory(dir: &Path, args: &ConfigCheckArgs) -> Result<CheckReport, Failure> {
+    let mut report = CheckReport::default();
     let (cluster, modules) = match load_all(dir) {
-        Ok(all) => all,
-        Err(problems) => return Ok(Report { problems, ..report }),
+        Ok(loaded) => loaded,
+        Err(problems) => return Ok(CheckReport { problems, ..report }),
     };
-    let mut sound: Vec<Module> = Vec::new();
+    let mut valid_modules: Vec<Module> = Vec::new();
     for (_, module) in modules {
         match module {
-            Ok(module) => sound.push(module),
+            Ok(module) => valid_modules.push(module),
             Err(problems) => report.problems.extend(problems),
         }
     }
-    report.modules = sound.len();
-    report.findings = machine(&cluster, &sound, args)?;
+    report.modules = valid_modules.len();
+    report.findings = check_machine(&cluster, &valid_modules, args)?;
     Ok(report)
 }
 
-fn machine(
+fn check_machine(
     cluster: &Cluster,
     modules: &[Module],
     args: &ConfigCheckArgs,
 ) -> Result<Vec<ConfigFinding>, Failure> {
     if let Some(name) = &args.node {
         let node = cluster.node(name).ok_or_else(|| {
-            let known: Vec<&str> = cluster
+            let names: Vec<&str> = cluster
                 .nodes
                 .iter()
                 .map(|node| node.name.as_str())
                 .collect();
-            let why = format!("the cluster has no node {name}");
+            let reason = format!("the cluster has no node {name}");
             Failure::new(
                 FailureKind::Usage,
-                "cannot check",
-                why,
-                format!("name one of {}", known.join(", ")),
+                "cannot check the configuration",
+                reason,
+                format!("specify one of {}", names.join(", ")),
             )
         })?;
         return Ok(check_local(cluster, modules, node));
     }
-    Ok(match nodes_here(cluster).as_slice() {
+    Ok(match local_nodes(cluster).as_slice() {
         [node] => check_local(cluster, modules, node),
-        here => {
-            let text = match here.len() {
+        local => {
+            let text = match local.len() {
                 0 => "this machine has none of the nodes' addresses: only the files were checked"
                     .into(),
                 count => format!(
                     "this machine has the addresses of {count} nodes: only the files were checked"
                 ),
             };
-            let cure = "name the node with --node to check the machine as well".into();
+            let hint = "specify the node with --node to check the machine too".into();
             vec![ConfigFinding {
                 severity: Severity::Note,
                 subject: "cluster".into(),
                 text,
-                cure,
+                hint,
             }]
         }
     })
 }
 
-/// Single files, each judged by itself: a module by the cluster that it lies below, else by the node's.
-fn files(files: &[PathBuf], config: &Path) -> Result<Report, Failure> {
-    let mut report = Report::default();
+/// Checks individual files. A module is checked against the `cluster.toml` of its own configuration
+/// directory, or else against this node's.
+fn check_files(files: &[PathBuf], config: &Path) -> Result<CheckReport, Failure> {
+    let mut report = CheckReport::default();
     for file in files {
         match file.file_name().and_then(|name| name.to_str()) {
-            Some(MODULE_FILE) => match load_cluster_file(&cluster_of(file, config)) {
+            Some(MODULE_FILE) => match load_cluster_file(&cluster_file_for(file, config)) {
                 Ok(cluster) => report
                     .problems
                     .extend(load_module_file(file, &cluster).err().unwrap_or_default()),
@@ -291,15 +302,15 @@ fn files(files: &[PathBuf], config: &Path) -> Result<Report, Failure> {
                 .problems
                 .extend(load_cluster_file(file).err().unwrap_or_default()),
             _ => {
-                let why = format!(
+                let reason = format!(
                     "{} is neither a {CLUSTER_FILE} nor a {MODULE_FILE}",
                     file.display()
                 );
                 return Err(Failure::new(
                     FailureKind::Usage,
-                    "cannot check",
-                    why,
-                    "name configuration files, or none for all of them",
+                    "cannot check the configuration",
+                    reason,
+                    "specify configuration files, or none to check all of them",
                 ));
             }
         }
@@ -308,80 +319,84 @@ fn files(files: &[PathBuf], config: &Path) -> Result<Report, Failure> {
     Ok(report)
 }
 
-/// `DIR/cluster.toml` for `DIR/modules/NAME/module.toml`, if it is there.
-fn cluster_of(file: &Path, config: &Path) -> PathBuf {
+/// Returns `DIR/cluster.toml` for `DIR/modules/NAME/module.toml` if it exists, and otherwise this
+/// node's.
+fn cluster_file_for(file: &Path, config: &Path) -> PathBuf {
     let absolute = std::path::absolute(file).unwrap_or_else(|_| file.into());
-    let above = absolute
+    let candidate = absolute
         .ancestors()
         .nth(3)
         .map(|dir| dir.join(CLUSTER_FILE));
-    above
+    candidate
         .filter(|cluster| cluster.is_file())
         .unwrap_or_else(|| config.join(CLUSTER_FILE))
 }
 
-pub fn reload(args: &ReloadArgs, global: &Global) -> Outcome {
-    let answer: Changes = node::ask(global, &Request::Reload {}, args.timeout)?;
+pub fn reload(args: &ReloadArgs, global: &Global) -> EngineResult {
+    let response: ConfigChanges = node::call(global, &Request::Reload {}, args.timeout)?;
     if global.json {
-        output::object(&answer);
+        output::object(&response);
         return Ok(());
     }
-    if answer.changes.is_empty() {
+    if response.changes.is_empty() {
         output::line("nothing has changed");
     }
-    answer
+    response
         .changes
         .iter()
-        .for_each(|change| output::line(&reload_words(change)));
+        .for_each(|change| output::line(&format_change(change)));
     Ok(())
 }
 
-/// A file, and what of it.
-pub fn reload_words(change: &Change) -> String {
+/// Formats a change as `FILE: CHANGE`.
+pub fn format_change(change: &ConfigChange) -> String {
     output::one_line(&format!("{}: {}", change.file, change.change))
 }
 
-pub fn notify(args: &NotifyArgs, global: &Global) -> Outcome {
+pub fn notify(args: &NotifyArgs, global: &Global) -> EngineResult {
     let NotifyCommand::Test = args.command;
-    let what = "cannot tell anybody";
+    let operation = "cannot send a test notification";
     let cluster = load_cluster(&global.config).map_err(|problems| {
         Failure::new(
             FailureKind::Usage,
-            what,
-            Problem::first(&problems),
-            "correct it; `understudy config check` shows everything",
+            operation,
+            Problem::summarize(&problems),
+            "correct it; `understudy config check` lists all errors",
         )
     })?;
-    let here = check::nodes_here(&cluster);
-    let node = here.first().map_or("this machine", |node| &node.name);
-    let told = notify::test(&cluster.notify, &cluster.name, node);
-    if told.is_empty() {
-        let cure = "say there who is to be told: `Notices` in docs/applications.md has examples";
+    let local = check::local_nodes(&cluster);
+    let node = local.first().map_or("this machine", |node| &node.name);
+    let results = notify::send_test(&cluster.notify, &cluster.name, node);
+    if results.is_empty() {
+        let hint = "add a notification channel there; docs/notifications.md has examples";
         return Err(Failure::new(
             FailureKind::Usage,
-            what,
+            operation,
             "cluster.toml has no [notify]",
-            cure,
+            hint,
         ));
     }
-    for (who, outcome) in &told {
+    for (channel, outcome) in &results {
         let error = outcome.as_ref().err();
         output::line(&if global.json {
-            json!({ "schema": output::SCHEMA, "event": "notified", "who": who, "error": error })
+            json!({ "schema": output::SCHEMA, "event": "notified", "who": channel, "error": error })
                 .to_string()
         } else {
-            output::one_line(&format!("{who}: {}", error.map_or("told", String::as_str)))
+            output::one_line(&format!(
+                "{channel}: {}",
+                error.map_or("sent", String::as_str)
+            ))
         });
     }
-    match told
+    match results
         .iter()
-        .find_map(|(who, outcome)| Some((who, outcome.as_ref().err()?)))
+        .find_map(|(channel, outcome)| Some((channel, outcome.as_ref().err()?)))
     {
         None => Ok(()),
-        Some((who, why)) => Err(Failure::new(
+        Some((channel, reason)) => Err(Failure::new(
             FailureKind::Failed,
-            format!("{who} failed"),
-            why,
+            format!("{channel} failed"),
+            reason,
             "correct [notify] in cluster.toml",
         )),
     }
@@ -394,15 +409,15 @@ mod tests {
     const CLUSTER: &str = "schema = 1\nname = \"c\"\nkey_file = \"k\"\n[[node]]\nname = \"a\"\naddresses = [\"203.0.113.1\"]\n";
     const MODULE: &str = "schema = 1\nkind = \"service\"\nnodes = [\"a\"]\n";
 
-    fn folder(cluster: &str, module: &str) -> tempfile::TempDir {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir_all(dir.path().join("modules/m")).expect("made");
+    fn config_dir(cluster: &str, module: &str) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        std::fs::create_dir_all(dir.path().join("modules/m")).expect("created");
         std::fs::write(dir.path().join("cluster.toml"), cluster).expect("written");
         std::fs::write(dir.path().join("modules/m/module.toml"), module).expect("written");
         dir
     }
 
-    fn none() -> ConfigCheckArgs {
+    fn default_args() -> ConfigCheckArgs {
         ConfigCheckArgs {
             files: Vec::new(),
             node: None,
@@ -410,10 +425,10 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_directory_of_another_machine() {
-        let dir = folder(CLUSTER, MODULE);
-        let report = directory(dir.path(), &none()).expect("checked");
-        assert_eq!((report.mistakes(), report.modules), (0, 1));
+    fn valid_configuration_of_another_machine_passes() {
+        let dir = config_dir(CLUSTER, MODULE);
+        let report = check_directory(dir.path(), &default_args()).expect("checked");
+        assert_eq!((report.error_count(), report.modules), (0, 1));
         assert!(
             report.findings[0]
                 .text
@@ -422,60 +437,63 @@ mod tests {
         assert!(report.failure().is_none());
         let named = ConfigCheckArgs {
             node: Some("a".into()),
-            ..none()
+            ..default_args()
         };
-        let failure = directory(dir.path(), &named)
+        let failure = check_directory(dir.path(), &named)
             .expect("checked")
             .failure()
-            .expect("the address is elsewhere");
+            .expect("the node's address is not on this machine");
         assert_eq!(failure.kind.exit_code(), 2);
         let unknown = ConfigCheckArgs {
             node: Some("b".into()),
-            ..none()
+            ..default_args()
         };
         assert!(
-            directory(dir.path(), &unknown)
+            check_directory(dir.path(), &unknown)
                 .err()
                 .expect("refused")
                 .to_string()
-                .contains("no node b; name one of a")
+                .contains("no node b; specify one of a")
         );
     }
 
     #[test]
-    fn the_failure_names_the_first_of_all_mistakes() {
-        let dir = folder(CLUSTER, &MODULE.replace("kind", "boot = 1\nx = 1\nkind"));
-        let report = directory(dir.path(), &none()).expect("checked");
+    fn failure_quotes_first_error() {
+        let dir = config_dir(CLUSTER, &MODULE.replace("kind", "boot = 1\nx = 1\nkind"));
+        let report = check_directory(dir.path(), &default_args()).expect("checked");
         assert_eq!(report.problems.len(), 2);
-        let failure = report.failure().expect("mistakes");
+        let failure = report.failure().expect("the configuration has errors");
         assert_eq!(failure.kind.exit_code(), 2);
-        let told = failure.to_string();
+        let message = failure.to_string();
         assert!(
-            told.contains("module.toml:2: boot: found 1, expected on, off or last (and 1 more)"),
-            "{told}"
+            message.contains("module.toml:2: boot: found 1, expected on, off or last (and 1 more)"),
+            "{message}"
         );
     }
 
     #[test]
-    fn single_files() {
-        let dir = folder(CLUSTER, MODULE);
+    fn individual_files_are_checked() {
+        let dir = config_dir(CLUSTER, MODULE);
         let (cluster, module) = (
             dir.path().join("cluster.toml"),
             dir.path().join("modules/m/module.toml"),
         );
         let nowhere = Path::new("/nowhere");
         assert_eq!(
-            files(&[cluster, module.clone()], nowhere)
+            check_files(&[cluster, module.clone()], nowhere)
                 .expect("checked")
-                .mistakes(),
+                .error_count(),
             0
         );
         std::fs::write(dir.path().join("cluster.toml"), "").expect("written");
         assert_eq!(
-            files(&[module], nowhere).expect("checked").problems.len(),
+            check_files(&[module], nowhere)
+                .expect("checked")
+                .problems
+                .len(),
             4,
-            "a module is judged by its cluster"
+            "a module must be checked against its own cluster.toml"
         );
-        assert!(files(&[dir.path().join("start")], nowhere).is_err());
+        assert!(check_files(&[dir.path().join("start")], nowhere).is_err());
     }
 }

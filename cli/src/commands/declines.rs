@@ -1,7 +1,7 @@
 //! Detects a resync that cannot complete because the secondary declines every attempt.
 
 use crate::engine::api::{SECONDARY_FAILURES, Status};
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl Declines {
     ///
     /// # Errors
     /// The resync of one of its directories is blocked.
-    pub fn check(&mut self, name: &str, status: &Status) -> Outcome {
+    pub fn check(&mut self, name: &str, status: &Status) -> EngineResult {
         if !status.by_directory.is_empty() {
             return status
                 .by_directory
@@ -68,7 +68,9 @@ mod tests {
                 by_directory: vec![directory("data", data), directory("wal", wal)],
                 ..Status::default()
             };
-            declines.check("db", &status).map_err(|failure| failure.why)
+            declines
+                .check("db", &status)
+                .map_err(|failure| failure.reason)
         };
         assert_eq!(check(50, 7), Ok(()));
         assert_eq!(check(52, 9), Ok(()));

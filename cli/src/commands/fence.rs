@@ -4,11 +4,11 @@ use crate::args::{FenceArgs, FenceCommand, Global};
 use crate::{node, output};
 use cluster::config::{Problem, load_cluster};
 use cluster::fencer;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::json;
 
-pub fn run(args: &FenceArgs, global: &Global) -> Outcome {
+pub fn run(args: &FenceArgs, global: &Global) -> EngineResult {
     let FenceCommand::Confirm {
         node: name,
         dry_run,
@@ -23,7 +23,7 @@ pub fn run(args: &FenceArgs, global: &Global) -> Outcome {
     };
     let cluster = load_cluster(&global.config).map_err(|problems| {
         let hint = "run `understudy config check`";
-        fail(FailureKind::Usage, &Problem::first(&problems), hint)
+        fail(FailureKind::Usage, &Problem::summarize(&problems), hint)
     })?;
     if cluster.arbitrating_fence().is_none() {
         let cause = "the command applies only to a cluster with [fence] and without a quorum";

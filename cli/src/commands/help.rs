@@ -1,62 +1,62 @@
-//! What the command line tells of itself: manual pages, made from the same texts as `--help`, and completions for shells.
+//! Generates manual pages, from the same texts as `--help`, and shell completions.
 
 use crate::args::{Cli, CompletionsArgs, ManArgs};
 use crate::output;
 use clap::CommandFactory;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 
-pub fn completions(args: &CompletionsArgs) -> Outcome {
+pub fn completions(args: &CompletionsArgs) -> EngineResult {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "understudy", &mut script);
     output::text(&String::from_utf8_lossy(&script));
     Ok(())
 }
 
-pub fn man(args: &ManArgs) -> Outcome {
+pub fn man(args: &ManArgs) -> EngineResult {
     match &args.all {
         Some(directory) => {
             clap_mangen::generate_to(Cli::command(), directory).map_err(|error| {
-                let what = format!("cannot write manual pages into {}", directory.display());
+                let operation = format!("cannot write manual pages to {}", directory.display());
                 Failure::new(
                     FailureKind::Failed,
-                    what,
+                    operation,
                     error.to_string(),
-                    "name a directory that exists and can be written",
+                    "specify an existing, writable directory",
                 )
             })?
         }
-        None => output::text(&page(args.command.as_deref())?),
+        None => output::text(&render_page(args.command.as_deref())?),
     }
     Ok(())
 }
 
-fn page(command: Option<&str>) -> Result<String, Failure> {
+fn render_page(command: Option<&str>) -> Result<String, Failure> {
     let mut root = Cli::command();
     root.build();
-    let shown = match command {
+    let selected = match command {
         None => root,
-        Some(word) => root
-            .find_subcommand(word)
+        Some(name) => root
+            .find_subcommand(name)
             .filter(|found| !found.is_hide_set())
             .cloned()
             .ok_or_else(|| {
-                let why = format!("`{word}` is no command");
+                let reason = format!("`{name}` is not a command");
                 Failure::new(
                     FailureKind::Usage,
                     "no such manual page",
-                    why,
+                    reason,
                     "see `understudy --help`",
                 )
             })?,
     };
     let mut page = Vec::new();
-    clap_mangen::Man::new(shown)
+    clap_mangen::Man::new(selected)
         .render(&mut page)
         .map_err(|error| {
             Failure::new(
                 FailureKind::Failed,
-                "cannot make the manual page",
+                "cannot generate the manual page",
                 error.to_string(),
                 "",
             )
@@ -69,16 +69,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages() {
-        assert!(page(None).expect("a page").contains("understudy"));
-        let mount = page(Some("mount")).expect("a page");
+    fn pages_exist_only_for_visible_commands() {
+        assert!(
+            render_page(None)
+                .expect("the page is rendered")
+                .contains("understudy")
+        );
+        let mount = render_page(Some("mount")).expect("the page is rendered");
         assert!(
             mount.contains("understudy\\-mount") && mount.contains("peer\\-timeout"),
             "{mount}"
         );
         assert!(!mount.contains("passthrough"));
         assert_eq!(
-            page(Some("demo-part"))
+            render_page(Some("demo-part"))
                 .expect_err("hidden")
                 .kind
                 .exit_code(),

@@ -1,13 +1,14 @@
-//! `understudy import`: reads another product's files, writes a module's folder, and says what is left to do.
+//! `understudy import`: reads another product's configuration, writes a module directory, and lists
+//! the remaining manual steps.
 
-use super::module::{problems, tell_files, usage};
+use super::module::{print_files, usage_error, validate_module};
 use crate::args::{Global, ImportArgs, ImportFrom, ImportOptions, SafekitArgs};
 use crate::output;
-use cli::import::{self, Import, Note, Site, Source, keepalived, safekit};
-use cluster::config::create::write;
+use cli::import::{self, Import, ImportContext, Note, Source, keepalived, safekit};
+use cluster::config::create::write_module;
 use cluster::config::{self, ModuleKind, check, limits, load};
-use cluster::templates::Rendered;
-use fsrepl::node::options::Outcome;
+use cluster::templates::RenderedFile;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::Failure;
 use globset::Glob;
 use serde_json::json;
@@ -15,169 +16,184 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-const WHAT: &str = "cannot import it";
+const OPERATION: &str = "cannot import the configuration";
 
-pub fn run(args: &ImportArgs, global: &Global) -> Outcome {
+pub fn run(args: &ImportArgs, global: &Global) -> EngineResult {
     match &args.from {
         ImportFrom::Safekit(args) => {
-            let (import, name) = safekit(args, global)?;
-            finish(import, name, &args.options, global)
+            let (import, name) = import_safekit(args, global)?;
+            write_and_report(import, name, &args.options, global)
         }
         ImportFrom::Keepalived(args) => {
             let mut source = Source::default();
-            including(&args.file, 0, &mut source)?;
-            let site = site(&args.options, global, Vec::new());
-            let import =
-                keepalived::module(&shown(&args.file), source, args.instance.as_deref(), &site)?;
-            finish(import, None, &args.options, global)
+            append_with_includes(&args.file, 0, &mut source)?;
+            let site = describe_site(&args.options, global, Vec::new());
+            let import = keepalived::import_module(
+                &display_name(&args.file),
+                source,
+                args.instance.as_deref(),
+                &site,
+            )?;
+            write_and_report(import, None, &args.options, global)
         }
     }
 }
 
-/// The module, and the name that SafeKit had for it: that of its directory.
-fn safekit(args: &SafekitArgs, global: &Global) -> Result<(Import, Option<String>), Failure> {
+/// Imports a SafeKit module. Also returns its SafeKit name, which is the name of its directory.
+fn import_safekit(
+    args: &SafekitArgs,
+    global: &Global,
+) -> Result<(Import, Option<String>), Failure> {
     let given = std::path::absolute(&args.path).unwrap_or_else(|_| args.path.clone());
-    let inside = ["conf/userconfig.xml", "userconfig.xml"].map(|name| given.join(name));
+    let candidates = ["conf/userconfig.xml", "userconfig.xml"].map(|name| given.join(name));
     let file = if given.is_dir() {
-        inside.into_iter().find(|file| file.is_file())
+        candidates.into_iter().find(|file| file.is_file())
     } else {
         Some(given.clone())
     };
     let Some(file) = file else {
-        return Err(usage(
-            WHAT,
+        return Err(usage_error(
+            OPERATION,
             &format!("{} has no userconfig.xml", args.path.display()),
-            "name the directory of one module of SafeKit",
+            "specify the directory of one SafeKit module",
         ));
     };
-    let beside = file.parent().unwrap_or(Path::new("/"));
-    let top = if beside.ends_with("conf") {
-        beside.parent().unwrap_or(beside)
+    let parent_dir = file.parent().unwrap_or(Path::new("/"));
+    let module_dir = if parent_dir.ends_with("conf") {
+        parent_dir.parent().unwrap_or(parent_dir)
     } else {
-        beside
+        parent_dir
     };
     let (names, notes) = match &args.cluster {
-        Some(cluster) => safekit::cluster(&shown(cluster), &text(cluster)?)?,
+        Some(cluster) => {
+            safekit::import_cluster(&display_name(cluster), &read_config_text(cluster)?)?
+        }
         None => Default::default(),
     };
-    let site = site(&args.options, global, names);
-    let text = text(&file)?;
-    let scripts = top.join("bin");
+    let site = describe_site(&args.options, global, names);
+    let text = read_config_text(&file)?;
+    let scripts = module_dir.join("bin");
     let scripts = if scripts.is_dir() {
         Some(read_scripts(&scripts)?)
     } else {
         None
     };
-    let name = top
+    let name = module_dir
         .file_name()
         .map(|name| name.to_string_lossy().into_owned());
     Ok((
-        safekit::module(&shown(&file), &text, scripts, notes, &site)?,
+        safekit::import_module(&display_name(&file), &text, scripts, notes, &site)?,
         name,
     ))
 }
 
-/// How notes call a file.
-fn shown(file: &Path) -> String {
+/// Returns the name by which notes refer to a file.
+fn display_name(file: &Path) -> String {
     file.file_name()
         .unwrap_or(file.as_os_str())
         .to_string_lossy()
         .into_owned()
 }
 
-/// `named`: how another product called the nodes; it counts where nothing else is known.
-fn site(options: &ImportOptions, global: &Global, named: Vec<String>) -> Site {
+/// Describes the target cluster for an importer. `imported_nodes` are the node names from the other
+/// product, which are used only if no others are known.
+fn describe_site(
+    options: &ImportOptions,
+    global: &Global,
+    imported_nodes: Vec<String>,
+) -> ImportContext {
     let cluster = config::load_cluster(&global.config).ok();
-    let known = cluster.as_ref().map_or(named, |cluster| {
+    let known = cluster.as_ref().map_or(imported_nodes, |cluster| {
         cluster.nodes.iter().map(|node| node.name.clone()).collect()
     });
-    Site {
+    ImportContext {
         nodes: if options.nodes.is_empty() {
             known
         } else {
             options.nodes.clone()
         },
-        here: cluster.as_ref().and_then(|cluster| {
-            check::nodes_here(cluster)
+        local_node: cluster.as_ref().and_then(|cluster| {
+            check::local_nodes(cluster)
                 .first()
                 .map(|node| node.name.clone())
         }),
-        prefix: check::prefix_of,
-        is_there: |path| Path::new(path).exists(),
+        prefix_of: check::prefix_of,
+        file_exists: |path| Path::new(path).exists(),
         directories: options.directory.clone(),
     }
 }
 
-/// A file of another product. What is larger than any configuration is none.
-fn text(path: &Path) -> Result<String, Failure> {
-    let cannot = |why: String| {
-        usage(
-            WHAT,
-            &format!("{}: {why}", path.display()),
-            "name the file that the other product reads",
+/// Reads another product's configuration file. Archives and implausibly large files are rejected.
+fn read_config_text(path: &Path) -> Result<String, Failure> {
+    let read_failure = |reason: String| {
+        usage_error(
+            OPERATION,
+            &format!("{}: {reason}", path.display()),
+            "specify the other product's configuration file",
         )
     };
     let mut bytes = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(limits::FILE + 1).read_to_end(&mut bytes));
-    read.map_err(|why| cannot(why.to_string()))?;
+    let read = File::open(path).and_then(|file| {
+        file.take(limits::MAX_FILE_BYTES + 1)
+            .read_to_end(&mut bytes)
+    });
+    read.map_err(|reason| read_failure(reason.to_string()))?;
     if bytes.starts_with(b"PK\x03\x04") {
-        let cure = format!(
-            "unpack it, and name the folder: `unzip -d NAME {}`",
+        let hint = format!(
+            "unpack it with `unzip -d NAME {}`, and specify that directory",
             path.display()
         );
-        return Err(usage(
-            WHAT,
-            &format!("{} is a packed archive", path.display()),
-            &cure,
+        return Err(usage_error(
+            OPERATION,
+            &format!("{} is an archive", path.display()),
+            &hint,
         ));
     }
-    if bytes.len() as u64 > limits::FILE {
-        return Err(cannot("it has more than 1 MiB".into()));
+    if bytes.len() as u64 > limits::MAX_FILE_BYTES {
+        return Err(read_failure("it is larger than 1 MiB".into()));
     }
-    Ok(import::text(bytes))
+    Ok(import::decode_text(bytes))
 }
 
-/// Files that include one another.
-const DEPTH: usize = 8;
-/// Lines of all of them.
-const LINES: usize = 100_000;
+/// The maximum nesting depth of includes.
+const MAX_INCLUDE_DEPTH: usize = 8;
+/// The maximum total number of lines, including all included files.
+const MAX_LINES: usize = 100_000;
 
-/// Adds a file of keepalived, with each that it includes in the place of that line. The line stays where none is found.
-fn including(path: &Path, depth: usize, source: &mut Source) -> Outcome {
-    for (line, number) in text(path)?.lines().zip(1..) {
+/// Appends a keepalived file to `source`, expanding its `include` lines. A line that matches no
+/// file is left in place.
+fn append_with_includes(path: &Path, depth: usize, source: &mut Source) -> EngineResult {
+    for (line, number) in read_config_text(path)?.lines().zip(1..) {
         let mut words = line.split_whitespace();
         let pattern = words
             .next()
-            .filter(|word| word.starts_with("include") && depth < DEPTH)
+            .filter(|word| word.starts_with("include") && depth < MAX_INCLUDE_DEPTH)
             .and(words.next());
         let files = pattern
-            .map(|pattern| included(path, pattern.trim_matches('"')))
+            .map(|pattern| expand_include(path, pattern.trim_matches('"')))
             .unwrap_or_default();
         source.text += if files.is_empty() { line } else { "" };
         source.text.push('\n');
-        source.lines.push((shown(path), number));
-        if source.lines.len() > LINES {
-            return Err(usage(
-                WHAT,
-                &format!(
-                    "{} and what it includes have too many lines",
-                    path.display()
-                ),
-                "import a file of one instance",
+        source.lines.push((display_name(path), number));
+        if source.lines.len() > MAX_LINES {
+            return Err(usage_error(
+                OPERATION,
+                &format!("{} and its includes have too many lines", path.display()),
+                "import a file that contains a single instance",
             ));
         }
         files
             .iter()
-            .try_for_each(|file| including(file, depth + 1, source))?;
+            .try_for_each(|file| append_with_includes(file, depth + 1, source))?;
     }
     Ok(())
 }
 
-/// Wildcards stand in the last part of the path, which is relative to the file.
-fn included(file: &Path, pattern: &str) -> Vec<PathBuf> {
+/// Returns the files that match an include pattern. It is relative to `file`, and only its last
+/// component may contain wildcards.
+fn expand_include(file: &Path, pattern: &str) -> Vec<PathBuf> {
     let pattern = file.parent().unwrap_or(Path::new("")).join(pattern);
-    let (Some(folder), Some(name)) = (
+    let (Some(dir), Some(name)) = (
         pattern.parent(),
         pattern
             .file_name()
@@ -185,116 +201,125 @@ fn included(file: &Path, pattern: &str) -> Vec<PathBuf> {
     ) else {
         return Vec::new();
     };
-    let (folder, name) = (
-        if folder.as_os_str().is_empty() {
+    let (dir, name) = (
+        if dir.as_os_str().is_empty() {
             Path::new(".")
         } else {
-            folder
+            dir
         },
         name.compile_matcher(),
     );
-    let mut found: Vec<PathBuf> = std::fs::read_dir(folder)
+    let mut found: Vec<PathBuf> = std::fs::read_dir(dir)
         .into_iter()
         .flatten()
         .flatten()
         .map(|entry| entry.path())
         .collect();
-    found.retain(|path| path.is_file() && path.file_name().is_some_and(|own| name.is_match(own)));
+    found.retain(|path| {
+        path.is_file()
+            && path
+                .file_name()
+                .is_some_and(|file_name| name.is_match(file_name))
+    });
     found.sort();
     found
 }
 
-/// The scripts of a module, if all of them could be carried to the other nodes.
-fn read_scripts(folder: &Path) -> Result<Vec<Rendered>, Failure> {
-    let cannot = |why: String| {
-        usage(
-            WHAT,
-            &why,
-            "see to that, or move it away: scripts are copied with the module",
+/// Reads a module's scripts. Fails unless all of them can be pushed to the other nodes.
+fn read_scripts(dir: &Path) -> Result<Vec<RenderedFile>, Failure> {
+    let read_failure = |reason: String| {
+        usage_error(
+            OPERATION,
+            &reason,
+            "correct that, or move the file elsewhere: the scripts are copied with the module",
         )
     };
-    let mut all = 0;
+    let mut total_bytes = 0;
     let read = |(path, executable): (PathBuf, bool)| {
-        let full = folder.join(&path);
+        let full = dir.join(&path);
         let mut bytes = Vec::new();
-        let read = File::open(&full)
-            .and_then(|file| file.take(limits::PUSH_FILE + 1).read_to_end(&mut bytes));
-        read.map_err(|why| cannot(format!("{}: {why}", full.display())))?;
-        all += bytes.len() as u64;
-        if bytes.len() as u64 > limits::PUSH_FILE || all > limits::PUSH_ALL {
-            return Err(cannot(format!(
-                "{} has more than 1 MiB, or all scripts more than 16 MiB",
+        let read = File::open(&full).and_then(|file| {
+            file.take(limits::MAX_PUSH_FILE_BYTES + 1)
+                .read_to_end(&mut bytes)
+        });
+        read.map_err(|reason| read_failure(format!("{}: {reason}", full.display())))?;
+        total_bytes += bytes.len() as u64;
+        if bytes.len() as u64 > limits::MAX_PUSH_FILE_BYTES
+            || total_bytes > limits::MAX_PUSH_TOTAL_BYTES
+        {
+            return Err(read_failure(format!(
+                "{} is larger than 1 MiB, or the scripts exceed 16 MiB in total",
                 full.display()
             )));
         }
-        Ok(Rendered {
+        Ok(RenderedFile {
             path: path.to_string_lossy().into_owned(),
             bytes,
             executable,
         })
     };
-    load::folder_files(folder)
-        .map_err(|found| cannot(format!("there is {found}")))?
+    load::list_module_files(dir)
+        .map_err(|found| read_failure(format!("found {found}")))?
         .into_iter()
         .map(read)
         .collect()
 }
 
-/// Writes it, judges it as `config check` does, and tells.
-fn finish(
+/// Writes the module, validates it like `config check`, and prints the result.
+fn write_and_report(
     import: Import,
-    named: Option<String>,
+    default_name: Option<String>,
     options: &ImportOptions,
     global: &Global,
-) -> Outcome {
+) -> EngineResult {
     let name = options
         .name
         .clone()
         .or(import.name)
-        .or(named)
+        .or(default_name)
         .unwrap_or_default();
     if !config::is_name(&name) {
-        return Err(usage(
-            WHAT,
-            &format!("`{name}` is no name of a module"),
-            "give it one with --name: letters, digits, `.`, `_` and `-`",
+        return Err(usage_error(
+            OPERATION,
+            &format!("`{name}` is not a valid module name"),
+            "choose one with --name: letters, digits, `.`, `_` and `-`",
         ));
     }
     let Import {
         files, notes, kind, ..
     } = import;
-    let folder = global.config.join(load::MODULES).join(&name);
+    let dir = global.config.join(load::MODULES_DIR).join(&name);
     if options.dry_run {
-        tell_files(&files, global);
-        tell_notes(&notes, global);
+        print_files(&files, global);
+        print_notes(&notes, global);
         return Ok(());
     }
-    write(&folder, &files)?;
-    let checked = problems(&global.config, &name);
+    write_module(&dir, &files)?;
+    let checked = validate_module(&global.config, &name);
     if global.json {
         let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
         output::object(
-            &json!({ "module": name, "folder": folder, "files": paths, "notes": notes, "checked": checked.is_some(),
+            &json!({ "module": name, "folder": dir, "files": paths, "notes": notes, "checked": checked.is_some(),
                                 "problems": checked.as_deref().unwrap_or_default() }),
         );
     } else {
-        output::line(&format!("{} made", folder.display()));
-        tell_notes(&notes, global);
+        output::line(&format!("created {}", dir.display()));
+        print_notes(&notes, global);
         let start = if kind == ModuleKind::Mirror {
             format!("promote {name} --accept first")
         } else {
             format!("start {name}")
         };
         let first = if notes.iter().any(|note| note.todo) {
-            "what is `to do`, then "
+            "complete the `to do` items, then "
         } else {
             ""
         };
         output::line(&match checked.as_deref() {
-            None => "not checked: there is no cluster.toml yet; make one with `understudy init`"
+            None => "not checked: there is no cluster.toml yet; create one with `understudy init`"
                 .to_owned(),
             Some([]) => format!(
-                "next: {first}`understudy config push`; when the old system has stopped it, `understudy {start}`"
+                "next: {first}`understudy config push`; once the old system has stopped the service, `understudy {start}`"
             ),
             Some(problems) => problems
                 .iter()
@@ -306,17 +331,17 @@ fn finish(
     match checked.unwrap_or_default().first() {
         None => Ok(()),
         Some(first) => {
-            let what = format!("{} was made, and has to be corrected", folder.display());
-            Err(usage(
-                &what,
+            let operation = format!("{} was created, but has errors", dir.display());
+            Err(usage_error(
+                &operation,
                 first,
-                "do what is `to do`, then run `understudy config check`",
+                "complete the `to do` items, then run `understudy config check`",
             ))
         }
     }
 }
 
-fn tell_notes(notes: &[Note], global: &Global) {
+fn print_notes(notes: &[Note], global: &Global) {
     if global.json {
         output::object(&json!({ "event": "notes", "notes": notes }));
     } else {

@@ -1,4 +1,5 @@
-//! Example files become modules that `config check` takes, and whatever else is given gets a sentence.
+//! Tests that the example files import as modules that pass `config check`, and that invalid input
+//! produces a clear error.
 
 use super::*;
 use crate::args::{Cli, Command};
@@ -9,11 +10,12 @@ use std::fs;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// A cluster of two nodes that are not this machine.
-fn configuration() -> TempDir {
-    let dir = tempfile::tempdir().expect("a directory");
-    let node =
-        |(name, at)| format!("[[node]]\nname = \"{name}\"\naddresses = [\"203.0.113.{at}\"]\n");
+/// Creates the configuration directory of a two-node cluster that does not include this machine.
+fn temp_config_dir() -> TempDir {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let node = |(name, octet)| {
+        format!("[[node]]\nname = \"{name}\"\naddresses = [\"203.0.113.{octet}\"]\n")
+    };
     let nodes: String = [("alpha", 1), ("beta", 2)].map(node).concat();
     fs::write(
         dir.path().join(load::CLUSTER_FILE),
@@ -23,58 +25,59 @@ fn configuration() -> TempDir {
     dir
 }
 
-fn example(name: &str) -> String {
+fn example_path(name: &str) -> String {
     format!("{}/src/import/examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-fn import(dir: &Path, words: &[&str]) -> Outcome {
+fn import(dir: &Path, extra_args: &[&str]) -> EngineResult {
     let config = dir.display().to_string();
-    let cli = Cli::try_parse_from([&["understudy", "--config", &config, "import"], words].concat())
-        .expect("good usage");
+    let cli =
+        Cli::try_parse_from([&["understudy", "--config", &config, "import"], extra_args].concat())
+            .expect("valid arguments");
     let Command::Import(args) = &cli.command else {
-        panic!("an import")
+        panic!("expected the import command")
     };
     run(args, &cli.global)
 }
 
-/// What it is refused with.
-fn refused(words: &[&str]) -> String {
-    import(configuration().path(), words)
+/// Runs an import that must fail and returns its error message.
+fn import_error(extra_args: &[&str]) -> String {
+    import(temp_config_dir().path(), extra_args)
         .expect_err("refused")
         .to_string()
 }
 
-/// As the daemon reads it, and what was said of it.
-fn made(dir: &Path, name: &str) -> (Module, String) {
-    let cluster = config::load_cluster(dir).expect("a cluster");
+/// Loads the imported module as the daemon would, and returns it together with its import notes.
+fn load_imported(dir: &Path, name: &str) -> (Module, String) {
+    let cluster = config::load_cluster(dir).expect("load the cluster");
     let notes =
         fs::read_to_string(dir.join("modules").join(name).join("README.md")).expect("notes");
     (
-        config::load_module(dir, name, &cluster).expect("no mistakes"),
+        config::load_module(dir, name, &cluster).expect("load the module"),
         notes,
     )
 }
 
-fn must_say(notes: &str, words: &[&str]) {
-    for word in words {
-        assert!(notes.contains(word), "{word}\n{notes}");
+fn assert_notes_contain(notes: &str, fragments: &[&str]) {
+    for fragment in fragments {
+        assert!(notes.contains(fragment), "{fragment}\n{notes}");
     }
 }
 
 #[test]
-fn a_mirror_of_safekit_comes_over() {
-    let dir = configuration();
+fn imports_safekit_mirror() {
+    let dir = temp_config_dir();
     import(
         dir.path(),
         &[
             "safekit",
-            &example("crm"),
+            &example_path("crm"),
             "--cluster",
-            &example("crm/cluster.xml"),
+            &example_path("crm/cluster.xml"),
         ],
     )
     .expect("imported");
-    let (module, notes) = made(dir.path(), "crm");
+    let (module, notes) = load_imported(dir.path(), "crm");
     assert_eq!(
         (module.kind, module.boot, module.ack, module.failback),
         (ModuleKind::Mirror, Boot::Last, Ack::Disk, true)
@@ -84,7 +87,7 @@ fn a_mirror_of_safekit_comes_over() {
         (Some(module.nodes[0]), Some(20_000_000))
     );
     let [files, spool] = module.replicate.as_slice() else {
-        panic!("two directories")
+        panic!("expected two directories")
     };
     assert_eq!(
         (files.directory.as_path(), files.require.as_slice()),
@@ -102,7 +105,7 @@ fn a_mirror_of_safekit_comes_over() {
         ),
         ("10.20.0.50".into(), 16)
     );
-    let application = module.application.expect("it has one");
+    let application = module.application.expect("the module has an application");
     assert_eq!(
         (application.max_restarts, application.restart_window),
         (5, Duration::from_secs(12 * 3600))
@@ -141,36 +144,38 @@ fn a_mirror_of_safekit_comes_over() {
         ),
         (Duration::from_secs(20), Duration::from_secs(40))
     );
-    must_say(
+    assert_notes_contain(
         &notes,
         &[
-            "to do: userconfig.xml:9: <heartbeat>: replication went over the network private alone",
+            "to do: userconfig.xml:9: <heartbeat>: replication used only the network private",
             "to do: userconfig.xml:25: <notreplicated>: the expression `!.*\\.mdf$`",
-            "to do: userconfig.xml:35: <proc>: java: processes are not chosen by `.*crm.*`",
+            "to do: userconfig.xml:35: <proc>: java: processes cannot be selected by `.*crm.*`",
             "to do: userconfig.xml:42: <custom>: bin/queue-depth",
             "<splitbrain>",
             "<failover>",
-            "to do: userconfig.xml:46: <telemetry>: nothing was made of it",
+            "to do: userconfig.xml:46: <telemetry>: it is unknown and was not imported",
             "- bin/start_prim:6: safekit printe",
             "- bin/stop_prim:6: safekit errd",
             "to do: bin/queue-depth:3: safekit set",
-            "bin: prestart: nobody calls it",
+            "bin: prestart: it is never called",
             "--node alpha=10.20.0.1,fd00::1 --node beta=10.20.0.2,fd00::2",
         ],
     );
-    let failure = import(dir.path(), &["safekit", &example("crm")]).expect_err("it is there");
+    let failure =
+        import(dir.path(), &["safekit", &example_path("crm")]).expect_err("the target exists");
     assert!(
-        failure.to_string().contains("it is there already"),
+        failure.to_string().contains("it already exists"),
         "{failure}"
     );
 }
 
-/// The scripts find what they had: variables, arguments, messages, and a way to say that the start has failed.
+/// Imported scripts keep their SafeKit environment: variables, arguments, log commands, and the
+/// command that reports a failed start.
 #[test]
-fn scripts_of_safekit_run_as_they_are() {
-    let dir = configuration();
-    import(dir.path(), &["safekit", &example("crm")]).expect("imported");
-    let call = |script: &str, force: &str| {
+fn safekit_scripts_run_unmodified() {
+    let dir = temp_config_dir();
+    import(dir.path(), &["safekit", &example_path("crm")]).expect("imported");
+    let run_script = |script: &str, force: &str| {
         let mut command = std::process::Command::new(dir.path().join("modules/crm").join(script));
         let state = [
             ("UNDERSTUDY_STATE", "WAIT"),
@@ -178,51 +183,52 @@ fn scripts_of_safekit_run_as_they_are() {
             ("UNDERSTUDY_ACTION", "start"),
             ("UNDERSTUDY_MODULE", "crm"),
         ];
-        let ended = command
+        let result = command
             .envs(state)
             .env("UNDERSTUDY_FORCE", force)
             .env("CRM_HOME", dir.path())
             .output()
-            .expect("it runs");
+            .expect("run the script");
         (
-            ended.status.success(),
-            String::from_utf8_lossy(&ended.stdout).into_owned(),
+            result.status.success(),
+            String::from_utf8_lossy(&result.stdout).into_owned(),
         )
     };
-    let (well, said) = call("start", "0");
+    let (succeeded, stdout) = run_script("start", "0");
     assert!(
-        !well && said.contains("for crm, going from WAIT to ALONE\nthe licence is missing\n"),
-        "{said}"
+        !succeeded
+            && stdout.contains("for crm, going from WAIT to ALONE\nthe licence is missing\n"),
+        "{stdout}"
     );
     assert!(
-        said.contains("it has failed, and is ended") && !said.contains("never said"),
-        "{said}"
+        stdout.contains("it has failed, and is ended") && !stdout.contains("never said"),
+        "{stdout}"
     );
     fs::write(dir.path().join("licence"), "").expect("written");
-    let (well, said) = call("start", "0");
+    let (succeeded, stdout) = run_script("start", "0");
     assert!(
-        well && said.contains("never said without a licence"),
-        "{said}"
+        succeeded && stdout.contains("never said without a licence"),
+        "{stdout}"
     );
-    assert_eq!(call("stop", "1"), (true, "killing\n".into()));
-    assert_eq!(call("stop", "0"), (true, "stopping\n".into()));
+    assert_eq!(run_script("stop", "1"), (true, "killing\n".into()));
+    assert_eq!(run_script("stop", "0"), (true, "stopping\n".into()));
 }
 
 #[test]
-fn a_farm_of_safekit_comes_over() {
-    let dir = configuration();
+fn imports_safekit_farm() {
+    let dir = temp_config_dir();
     import(
         dir.path(),
         &[
             "safekit",
-            &example("shop/conf/userconfig.xml"),
+            &example_path("shop/conf/userconfig.xml"),
             "--name",
             "web",
         ],
     )
     .expect("imported");
-    let (module, notes) = made(dir.path(), "web");
-    let farm = module.farm.expect("a farm");
+    let (module, notes) = load_imported(dir.path(), "web");
+    let farm = module.farm.expect("the module is a farm");
     let ports: Vec<u16> = farm.balance.iter().map(|rule| rule.port).collect();
     assert_eq!(
         (module.kind, ports, farm.weights),
@@ -234,20 +240,20 @@ fn a_farm_of_safekit_comes_over() {
         FailurePolicy::Restart,
         "a farm has no failover"
     );
-    must_say(
+    assert_notes_contain(
         &notes,
-        &["this machine is not in the network of 10.20.0.60: /24 is a guess"],
+        &["this machine is not in the network of 10.20.0.60, so /24 is a guess"],
     );
 }
 
 #[test]
-fn an_instance_of_keepalived_comes_over() {
-    let dir = configuration();
-    let file = example("keepalived.conf");
-    let several = refused(&["keepalived", &file]);
+fn imports_keepalived_instance() {
+    let dir = temp_config_dir();
+    let file = example_path("keepalived.conf");
+    let ambiguous_error = import_error(&["keepalived", &file]);
     assert!(
-        several.contains("several instances: edge, spare; each becomes a module of its own: say which with --instance edge"),
-        "{several}"
+        ambiguous_error.contains("several instances: edge, spare; each becomes a separate module: select one with --instance edge"),
+        "{ambiguous_error}"
     );
     import(
         dir.path(),
@@ -261,7 +267,7 @@ fn an_instance_of_keepalived_comes_over() {
         ],
     )
     .expect("imported");
-    let (module, notes) = made(dir.path(), "edge");
+    let (module, notes) = load_imported(dir.path(), "edge");
     assert_eq!(
         (module.kind, module.preferred, module.failback),
         (ModuleKind::Mirror, Some(module.nodes[0]), true)
@@ -281,7 +287,10 @@ fn an_instance_of_keepalived_comes_over() {
         "both instances of the group move together"
     );
     let [proxy, interface] = module.checks.as_slice() else {
-        panic!("what both look at is looked at once: {:?}", module.checks)
+        panic!(
+            "a check shared by both instances must be imported once: {:?}",
+            module.checks
+        )
     };
     assert_eq!(
         interface.kind,
@@ -293,39 +302,41 @@ fn an_instance_of_keepalived_comes_over() {
         (proxy.name.as_str(), proxy.on_failure, proxy.timing.fall),
         ("chk_proxy", FailurePolicy::Failover, 3)
     );
-    let script =
-        fs::read_to_string(dir.path().join("modules/edge/check-chk_proxy")).expect("it is there");
+    let script = fs::read_to_string(dir.path().join("modules/edge/check-chk_proxy"))
+        .expect("the target exists");
     assert!(
         script.ends_with("\n/usr/bin/killall -0 haproxy\n"),
         "{script}"
     );
-    let start = fs::read_to_string(dir.path().join("modules/edge/start")).expect("it is there");
+    let start =
+        fs::read_to_string(dir.path().join("modules/edge/start")).expect("the target exists");
     assert!(
         start.ends_with("\n/bin/systemctl start haproxy\n"),
         "{start}"
     );
-    must_say(
+    assert_notes_contain(
         &notes,
         &[
             "to do: keepalived.conf:3: notification_email",
-            "it has a weight",
-            "to do: keepalived.conf:46: lvs_sync_daemon_interface: nothing was made",
+            "its weight is ignored",
+            "to do: keepalived.conf:46: lvs_sync_daemon_interface: it was not imported",
         ],
     );
 
     import(dir.path(), &["keepalived", &file, "--instance", "spare"]).expect("imported");
-    let (module, notes) = made(dir.path(), "spare");
+    let (module, notes) = load_imported(dir.path(), "spare");
     assert_eq!(module.kind, ModuleKind::Service);
-    must_say(
+    assert_notes_contain(
         &notes,
         &["this module stays on one. Import it again with `--directory DIR`"],
     );
 }
 
-/// Distributions keep each instance in a file of its own, and it "has no instance db" then.
+/// Distributions put each instance in a separate included file. If includes were ignored, the
+/// import would not find the instance `db`.
 #[test]
-fn what_keepalived_includes_is_read() {
-    let dir = configuration();
+fn keepalived_import_follows_includes() {
+    let dir = temp_config_dir();
     let file = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).expect("written");
     file(
         "k.conf",
@@ -350,59 +361,59 @@ fn what_keepalived_includes_is_read() {
         ],
     )
     .expect("imported");
-    let (module, notes) = made(dir.path(), "db");
+    let (module, notes) = load_imported(dir.path(), "db");
     assert_eq!(module.virtual_ips.len(), 1);
-    must_say(
+    assert_notes_contain(
         &notes,
         &[
-            "to do: k.conf:2: include: nowhere/*.conf is not here",
+            "to do: k.conf:2: include: nowhere/*.conf was not found",
             "to do: db.conf:6: odd: ",
         ],
     );
 }
 
 #[test]
-fn whatever_else_is_given_gets_a_sentence() {
-    let dir = tempfile::tempdir().expect("a directory");
+fn invalid_input_produces_clear_error() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let path = dir.path().join("userconfig.xml");
-    let given = |bytes: &[u8]| {
+    let error_for = |bytes: &[u8]| {
         fs::write(&path, bytes).expect("written");
-        refused(&["safekit", &path.display().to_string(), "--name", "m"])
+        import_error(&["safekit", &path.display().to_string(), "--name", "m"])
     };
     let entities = "<!DOCTYPE safe [<!ENTITY a \"aaaa\"><!ENTITY b \"&a;&a;&a;&a;\">]><safe><service mode=\"&b;\"/></safe>";
-    assert!(given(entities.as_bytes()).contains("defines entities"));
+    assert!(error_for(entities.as_bytes()).contains("defines entities"));
     assert!(
-        given(b"<safe><service mode=\"mirror\"></safe>")
-            .contains("userconfig.xml:1: it is no sound XML")
+        error_for(b"<safe><service mode=\"mirror\"></safe>")
+            .contains("userconfig.xml:1: invalid XML")
     );
-    assert!(given(b"<safe>\n<!-- Stra\xdfe --></safe>").contains("has 0 <service>"));
-    assert!(given(b"<cluster/>").contains("begins with <cluster>"));
-    assert!(given(b"<safe/>").contains("has 0 <service>"));
-    assert!(given(b"<safe><service mode=\"duo\"/></safe>").contains("mode=\"duo\""));
-    assert!(given(b"PK\x03\x04").contains("a packed archive; unpack it"));
-    assert!(given(&vec![b' '; 3 << 20]).contains("more than 1 MiB"));
-    assert!(refused(&["safekit", "/dev/zero", "--name", "m"]).contains("more than 1 MiB"));
-    assert!(refused(&["safekit", "/nowhere/crm"]).contains("No such file"));
+    assert!(error_for(b"<safe>\n<!-- Stra\xdfe --></safe>").contains("has 0 <service>"));
+    assert!(error_for(b"<cluster/>").contains("is <cluster> instead of"));
+    assert!(error_for(b"<safe/>").contains("has 0 <service>"));
+    assert!(error_for(b"<safe><service mode=\"duo\"/></safe>").contains("mode=\"duo\""));
+    assert!(error_for(b"PK\x03\x04").contains("is an archive; unpack it"));
+    assert!(error_for(&vec![b' '; 3 << 20]).contains("larger than 1 MiB"));
+    assert!(import_error(&["safekit", "/dev/zero", "--name", "m"]).contains("larger than 1 MiB"));
+    assert!(import_error(&["safekit", "/nowhere/crm"]).contains("No such file"));
     assert!(
-        refused(&["safekit", &dir.path().join("none").display().to_string()])
+        import_error(&["safekit", &dir.path().join("none").display().to_string()])
             .contains("No such file")
     );
-    assert!(refused(&["keepalived", "/dev/null"]).contains("no vrrp_instance"));
+    assert!(import_error(&["keepalived", "/dev/null"]).contains("no vrrp_instance"));
     fs::write(&path, "vrrp_instance a {\nstate \"MASTER\n").expect("written");
     assert!(
-        refused(&["keepalived", &path.display().to_string()])
-            .contains(":2: a quotation mark is not closed")
+        import_error(&["keepalived", &path.display().to_string()])
+            .contains(":2: unterminated quotation mark")
     );
 }
 
-/// Macros that name one another are the bomb that this format has.
+/// Macros that reference each other can expand exponentially, like the XML "billion laughs" attack.
 #[test]
-fn macros_do_not_grow_without_end() {
-    let dir = configuration();
+fn macro_expansion_is_bounded() {
+    let dir = temp_config_dir();
     let mut text = "<safe><macro name=\"m0\" value=\"0123456789\"/>".to_owned();
     for number in 1..60 {
-        let before = number - 1;
-        text += &format!("<macro name=\"m{number}\" value=\"%m{before}%%m{before}%\"/>");
+        let previous = number - 1;
+        text += &format!("<macro name=\"m{number}\" value=\"%m{previous}%%m{previous}%\"/>");
     }
     text += "<service mode=\"mirror\"><rfs><replicated dir=\"/srv/%m59%%nobody%\"/></rfs><user/></service></safe>";
     let path = dir.path().join("userconfig.xml");
@@ -412,52 +423,56 @@ fn macros_do_not_grow_without_end() {
         &["safekit", &path.display().to_string(), "--name", "m"],
     )
     .expect("imported");
-    let (_, notes) = made(dir.path(), "m");
-    must_say(
+    let (_, notes) = load_imported(dir.path(), "m");
+    assert_notes_contain(
         &notes,
         &[
-            "a value of more than 4096 bytes was left out",
-            "%nobody% is no macro",
-            "SafeKit's scripts are not beside userconfig.xml",
+            "a value of more than 4096 bytes was omitted",
+            "%nobody% is not a macro",
+            "SafeKit's scripts were not found with userconfig.xml",
         ],
     );
 }
 
-/// A file that ends anywhere, or has a sign too many, is answered.
+/// A file that is truncated, or that has one character removed or replaced, must not cause a panic.
 #[test]
-fn no_file_makes_it_panic() {
-    let site = Site {
+fn corrupted_input_does_not_panic() {
+    let site = ImportContext {
         nodes: Vec::new(),
-        here: None,
-        prefix: |_| None,
-        is_there: |_| false,
+        local_node: None,
+        prefix_of: |_| None,
+        file_exists: |_| false,
         directories: vec!["/srv/x".into()],
     };
-    let whole = fs::read_to_string(example("crm/conf/userconfig.xml")).expect("there");
-    for end in (0..whole.len()).step_by(3) {
-        let _ = safekit::module("f", &whole[..end], None, Vec::new(), &site);
-        let _ = safekit::module(
+    let content = fs::read_to_string(example_path("crm/conf/userconfig.xml")).expect("there");
+    for end in (0..content.len()).step_by(3) {
+        let _ = safekit::import_module("f", &content[..end], None, Vec::new(), &site);
+        let _ = safekit::import_module(
             "f",
-            &format!("{}{}", &whole[..end], &whole[end + 1..]),
+            &format!("{}{}", &content[..end], &content[end + 1..]),
             None,
             Vec::new(),
             &site,
         );
     }
-    let whole = fs::read_to_string(example("keepalived.conf")).expect("there");
+    let content = fs::read_to_string(example_path("keepalived.conf")).expect("there");
     let source = |text: String| Source {
         text,
         ..Source::default()
     };
-    for end in (0..whole.len()).step_by(3) {
-        for sign in ["", "{", "}", "\"", "$", " "] {
-            let _ = keepalived::module(
+    for end in (0..content.len()).step_by(3) {
+        for replacement in ["", "{", "}", "\"", "$", " "] {
+            let _ = keepalived::import_module(
                 "f",
-                source(format!("{}{sign}{}", &whole[..end], &whole[end + 1..])),
+                source(format!(
+                    "{}{replacement}{}",
+                    &content[..end],
+                    &content[end + 1..]
+                )),
                 Some("edge"),
                 &site,
             );
         }
-        let _ = keepalived::module("f", source(whole[..end].to_owned()), None, &site);
+        let _ = keepalived::import_module("f", source(content[..end].to_owned()), None, &site);
     }
 }

@@ -1,28 +1,33 @@
-//! `understudy kept`: the trees of data that gave way.
+//! `understudy kept`: manages conflict copies and pre-resync snapshots.
 
 use crate::args::{Global, KeptArgs};
 use crate::engine::Request;
-use crate::engine::api::{Confirmed, Exported, Kept, KeptTree, PendingCopy, PutBack, Waived};
+use crate::engine::api::{
+    Confirmed, ConflictCopies, ConflictCopyInfo, ExportResponse, PendingCopy, RestoreResponse,
+    WaiveResponse,
+};
 use crate::model::{ClusterStatus, ModuleStatus};
 use crate::{engine, node, output, render, replica};
-use cluster::api::{self, Forwarded, ToEngine};
-use cluster::verdict::snapshot::CRASH_CONSISTENT;
-use fsrepl::kept::consistent::Shown;
-use fsrepl::node::options::Outcome;
+use cluster::api::{self, EngineRequest, EngineResponse};
+use cluster::health::snapshot::CRASH_CONSISTENT;
+use fsrepl::conflict_copy::snapshot::SnapshotStatus;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
 
-/// Removing or copying a tree takes as long as its files.
-const PATIENCE: Duration = Duration::from_secs(3600);
-/// Putting a state back takes as long as what the resync had changed.
-const PUT_BACK: Duration = Duration::from_secs(3600);
+/// Timeout for conflict copy requests. Removing or exporting a copy takes time in proportion to its
+/// files.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Timeout for restoring a pre-resync snapshot, which takes time in proportion to the changes that
+/// the resync made.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-pub fn run(args: &KeptArgs, global: &Global) -> Outcome {
-    let words: Vec<&str> = args.words.iter().map(String::as_str).collect();
-    match words[..] {
+pub fn run(args: &KeptArgs, global: &Global) -> EngineResult {
+    let arguments: Vec<&str> = args.words.iter().map(String::as_str).collect();
+    match arguments[..] {
         [] => list(None, global),
         [name, "restore"] => restore(name, args, global),
         [name, "waive"] => waive(name, args, global),
@@ -33,229 +38,264 @@ pub fn run(args: &KeptArgs, global: &Global) -> Outcome {
         [name, "remove", id] => remove(Some(name), id, global),
         _ => Err(Failure::new(
             FailureKind::Usage,
-            "cannot tell what to do",
-            "`kept` takes a replica's name, and `remove ID`, `export ID DIR`, `restore` or `waive`",
+            "invalid arguments",
+            "`kept` takes a replica name, followed by `remove ID`, `export ID DIR`, `restore` or `waive`",
             "see `understudy kept --help`",
         )),
     }
 }
 
-/// One replica that may keep something.
-enum Keeper {
-    /// An engine of this node, by hand.
+/// A replica that may hold conflict copies.
+enum CopyHolder {
+    /// A manually started engine on this node, by name.
     Engine(String),
-    /// A module on a node, whether it runs there or not.
+    /// A module name and a node name. The module does not have to be running on that node.
     Module(String, String),
 }
 
-impl Keeper {
+impl CopyHolder {
     fn name(&self) -> &str {
         match self {
-            Keeper::Engine(name) | Keeper::Module(name, _) => name,
+            CopyHolder::Engine(name) | CopyHolder::Module(name, _) => name,
         }
     }
 
     fn node(&self) -> Option<&str> {
         match self {
-            Keeper::Engine(_) => None,
-            Keeper::Module(_, node) => Some(node),
+            CopyHolder::Engine(_) => None,
+            CopyHolder::Module(_, node) => Some(node),
         }
     }
 
-    fn ask<A: DeserializeOwned>(&self, request: Request, global: &Global) -> Result<A, Failure> {
+    fn query<A: DeserializeOwned>(&self, request: Request, global: &Global) -> Result<A, Failure> {
         match self {
-            Keeper::Engine(name) => engine::ask(&global.run, name, &request, PATIENCE),
-            Keeper::Module(name, node) => {
-                let to = ToEngine {
+            CopyHolder::Engine(name) => engine::call(&global.run, name, &request, REQUEST_TIMEOUT),
+            CopyHolder::Module(name, node) => {
+                let engine_request = EngineRequest {
                     module: name.clone(),
                     node: Some(node.clone()),
                     directory: None,
                     request,
                 };
-                node::ask(global, &api::Request::Engine(to), PATIENCE)
-                    .map(|answer: Forwarded<A>| answer.answer)
+                node::call(
+                    global,
+                    &api::Request::Engine(engine_request),
+                    REQUEST_TIMEOUT,
+                )
+                .map(|response: EngineResponse<A>| response.answer)
             }
         }
     }
 
-    /// The trees that are kept there.
-    fn trees(&self, global: &Global) -> Result<Kept, Failure> {
-        let mut response: Kept = self.ask(Request::Kept {}, global)?;
-        let named = |tree| KeptTree {
+    /// Lists the conflict copies of this replica.
+    fn list_copies(&self, global: &Global) -> Result<ConflictCopies, Failure> {
+        let mut response: ConflictCopies = self.query(Request::ListConflictCopies {}, global)?;
+        let with_origin = |copy| ConflictCopyInfo {
             module: Some(self.name().to_owned()),
             node: self.node().map(str::to_owned),
-            ..tree
+            ..copy
         };
-        response.kept = response.kept.into_iter().map(named).collect();
+        response.kept = response.kept.into_iter().map(with_origin).collect();
         Ok(response)
     }
 }
 
-/// The modules, as the daemon knows them; without a daemon there are none.
-fn cluster(global: &Global) -> Result<ClusterStatus, Failure> {
+/// Returns the cluster status, or an empty status if the daemon is not running.
+fn fetch_cluster_status(global: &Global) -> Result<ClusterStatus, Failure> {
     match node::status(global, None) {
         Ok(cluster) => Ok(cluster),
-        Err(failure) if node::is_away(&failure) => Ok(ClusterStatus::default()),
+        Err(failure) if node::is_daemon_down(&failure) => Ok(ClusterStatus::default()),
         Err(failure) => Err(failure),
     }
 }
 
-/// The replicas that are meant: those of modules on all nodes that are heard, and the other engines of this node.
-fn keepers(
+/// Returns the replicas selected by `name`, or all of them for `None`: the mirror modules on every
+/// reachable node, and the local engines that belong to no module.
+fn select_holders(
     name: Option<&str>,
     cluster: &ClusterStatus,
     global: &Global,
-) -> Result<Vec<Keeper>, Failure> {
+) -> Result<Vec<CopyHolder>, Failure> {
     let running = engine::list(&global.run)?;
-    let mut keepers = Vec::new();
+    let mut holders = Vec::new();
     for module in cluster
         .modules
         .iter()
         .filter(|module| module.is_mirror() && name.is_none_or(|name| name == module.name))
     {
-        let heard = module.nodes.iter().filter(|on| on.reachable);
-        keepers.extend(heard.map(|on| Keeper::Module(module.name.clone(), on.node.clone())));
+        let reachable = module
+            .nodes
+            .iter()
+            .filter(|node_status| node_status.reachable);
+        holders.extend(
+            reachable.map(|node_status| {
+                CopyHolder::Module(module.name.clone(), node_status.node.clone())
+            }),
+        );
     }
     match name {
         Some(name) if cluster.module(name).is_some() => {}
-        Some(name) => keepers.push(Keeper::Engine(replica::running(name, &running))),
-        None => keepers.extend(
+        Some(name) => holders.push(CopyHolder::Engine(replica::resolve_running(name, &running))),
+        None => holders.extend(
             running
                 .into_iter()
-                .filter(|name| !cluster.owns(name))
-                .map(Keeper::Engine),
+                .filter(|name| !cluster.manages_engine(name))
+                .map(CopyHolder::Engine),
         ),
     }
-    if keepers.is_empty() {
+    if holders.is_empty() {
         return Err(match name {
             Some(name) => {
-                let cure = format!(
-                    "start it, or look into .understudy/kept in its directories; `understudy status {name}` says how it is"
+                let hint = format!(
+                    "start it, or inspect .understudy/kept in its directories; `understudy status {name}` shows its state"
                 );
                 Failure::new(
                     FailureKind::Refused,
-                    format!("cannot look at {name}"),
-                    "it does not run on any node that is heard",
-                    cure,
+                    format!("cannot list the conflict copies of {name}"),
+                    "it is not running on any reachable node",
+                    hint,
                 )
             }
             None => {
-                let why = format!(
-                    "no replica runs here (no control socket in {})",
+                let reason = format!(
+                    "no replica is running on this node (no control socket in {})",
                     global.run.display()
                 );
-                let cure = "start one with `understudy start`, `understudy mount` or `understudy receive`, or name the right --run directory";
-                Failure::new(FailureKind::Unreachable, "cannot look", why, cure)
+                let hint = "start one with `understudy start`, `understudy mount` or `understudy receive`, or pass the correct --run directory";
+                Failure::new(
+                    FailureKind::Unreachable,
+                    "cannot list conflict copies",
+                    reason,
+                    hint,
+                )
             }
         });
     }
-    Ok(keepers)
+    Ok(holders)
 }
 
-/// What is kept, and why some could not be asked; a failure if none could.
-fn look(
+/// Lists the conflict copies of each selected replica. A failed query is logged as a warning; an
+/// error is returned only if every query fails.
+fn collect_copies(
     name: Option<&str>,
     cluster: &ClusterStatus,
     global: &Global,
-) -> Result<Vec<(Keeper, Kept)>, Failure> {
+) -> Result<Vec<(CopyHolder, ConflictCopies)>, Failure> {
     let mut found = Vec::new();
-    let mut last = None;
-    for keeper in keepers(name, cluster, global)? {
-        match keeper.trees(global) {
-            Ok(trees) => found.push((keeper, trees)),
+    let mut last_error = None;
+    for holder in select_holders(name, cluster, global)? {
+        match holder.list_copies(global) {
+            Ok(copies) => found.push((holder, copies)),
             Err(failure) => {
                 tracing::warn!(
-                    module = keeper.name(),
-                    node = keeper.node(),
-                    "not known what is kept there: {failure}"
+                    module = holder.name(),
+                    node = holder.node(),
+                    "failed to list conflict copies: {failure}"
                 );
-                last = Some(failure);
+                last_error = Some(failure);
             }
         }
     }
-    match last {
+    match last_error {
         Some(failure) if found.is_empty() => Err(failure),
         _ => Ok(found),
     }
 }
 
-/// States from before a resync on this node: of its modules, whether an engine runs or not, and of other engines.
-fn states(name: Option<&str>, cluster: &ClusterStatus, global: &Global) -> Vec<(String, Shown)> {
+/// Returns the pre-resync snapshots on this node: those of its modules, whether or not an engine is
+/// running, and those of manually started engines.
+fn collect_snapshots(
+    name: Option<&str>,
+    cluster: &ClusterStatus,
+    global: &Global,
+) -> Vec<(String, SnapshotStatus)> {
     let running = engine::list(&global.run).unwrap_or_default();
-    let wanted =
-        |one: &str| name.is_none_or(|name| name == one || replica::running(name, &running) == one);
+    let is_selected = |candidate: &str| {
+        name.is_none_or(|name| {
+            name == candidate || replica::resolve_running(name, &running) == candidate
+        })
+    };
     let engines = running
         .iter()
-        .filter(|name| !cluster.owns(name) && wanted(name))
+        .filter(|name| !cluster.manages_engine(name) && is_selected(name))
         .map(|name| {
-            let answer = engine::ask::<Kept>(&global.run, name, &Request::Kept {}, PATIENCE)
-                .unwrap_or_default();
-            (name.clone(), answer.consistent)
+            let response = engine::call::<ConflictCopies>(
+                &global.run,
+                name,
+                &Request::ListConflictCopies {},
+                REQUEST_TIMEOUT,
+            )
+            .unwrap_or_default();
+            (name.clone(), response.consistent)
         });
-    let of_modules = cluster
+    let module_snapshots = cluster
         .modules
         .iter()
-        .filter(|module| wanted(&module.name))
+        .filter(|module| is_selected(&module.name))
         .map(|module| (module.name.clone(), module.consistent.clone()));
-    of_modules
+    module_snapshots
         .chain(engines)
-        .filter_map(|(name, state)| Some((name, state?)))
+        .filter_map(|(name, snapshot)| Some((name, snapshot?)))
         .collect()
 }
 
-/// Puts the state from before an unfinished resync back.
-fn restore(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
-    let answer: PutBack = if cluster(global)?
+/// Restores the snapshot that was taken before an unfinished resync.
+fn restore(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
+    let response: RestoreResponse = if fetch_cluster_status(global)?
         .module(name)
         .is_some_and(ModuleStatus::is_mirror)
     {
-        let asked = api::Request::PutBack {
+        let request = api::Request::RestoreSnapshot {
             module: name.to_owned(),
             node: args.node.clone(),
             dry_run: args.dry_run,
         };
-        node::ask(global, &asked, PUT_BACK)?
+        node::call(global, &request, RESTORE_TIMEOUT)?
     } else {
         let running = engine::list(&global.run)?;
-        engine::ask(
+        engine::call(
             &global.run,
-            &replica::running(name, &running),
+            &replica::resolve_running(name, &running),
             &Request::KeptRestore {
                 dry_run: args.dry_run,
             },
-            PUT_BACK,
+            RESTORE_TIMEOUT,
         )?
     };
     if global.json {
-        output::object(&answer);
-    } else if let Some(done) = answer.put_back.filter(|_| !args.dry_run) {
-        let (names, objects, bytes) = (done.names, done.objects, render::bytes(done.bytes));
+        output::object(&response);
+    } else if let Some(restored) = response.put_back.filter(|_| !args.dry_run) {
+        let (names, objects, bytes) = (
+            restored.names,
+            restored.objects,
+            render::format_bytes(restored.bytes),
+        );
         output::line(&format!(
-            "{name} is what it was before the resync: {names} names and {objects} objects put back, {bytes} of content. It is outdated; \
-             `understudy promote {name} --accept outdated` serves from it"
+            "{name} was restored to its pre-resync snapshot: {names} names, {objects} objects and {bytes} of content. The data is outdated; to serve it, run `understudy promote {name} --accept outdated`"
         ));
-        if done.crash_consistent {
+        if restored.crash_consistent {
             output::line(&format!("The restored data is {CRASH_CONSISTENT}."));
         }
     } else {
         output::line(&format!(
-            "the state of {name} from before the resync can be put back; nothing was changed"
+            "the pre-resync snapshot of {name} can be restored; nothing was changed"
         ));
     }
     Ok(())
 }
 
 /// Allows a blocked resync to proceed without its conflict copy.
-fn waive(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
+fn waive(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
     let (dry_run, mut last_error) = (args.dry_run, None);
-    let is_chosen = |keeper: &Keeper| args.node.is_none() || keeper.node() == args.node.as_deref();
+    let is_chosen =
+        |holder: &CopyHolder| args.node.is_none() || holder.node() == args.node.as_deref();
     // Only the secondary can have an outstanding copy.
-    for keeper in keepers(Some(name), &cluster(global)?, global)?
+    for holder in select_holders(Some(name), &fetch_cluster_status(global)?, global)?
         .into_iter()
         .filter(is_chosen)
     {
-        let at_risk = match keeper.ask::<Waived>(Request::KeptWaive { dry_run }, global) {
-            Ok(Waived {
+        let at_risk = match holder.query::<WaiveResponse>(Request::KeptWaive { dry_run }, global) {
+            Ok(WaiveResponse {
                 waived: true,
                 at_risk,
                 ..
@@ -266,9 +306,9 @@ fn waive(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
                 continue;
             }
         };
-        let node = keeper.node().unwrap_or("this node");
+        let node = holder.node().unwrap_or("this node");
         if global.json {
-            let node = keeper.node();
+            let node = holder.node();
             output::object(
                 &json!({ "module": name, "node": node, "dry_run": dry_run, "at_risk": at_risk }),
             );
@@ -296,109 +336,116 @@ fn waive(name: &str, args: &KeptArgs, global: &Global) -> Outcome {
     }))
 }
 
-fn list(name: Option<&str>, global: &Global) -> Outcome {
-    let cluster = cluster(global);
-    let none = ClusterStatus::default();
-    let states = states(name, cluster.as_ref().unwrap_or(&none), global);
-    let found = match cluster.and_then(|cluster| look(name, &cluster, global)) {
-        // No engine, and yet something to tell.
-        Err(_) if !states.is_empty() => Vec::new(),
+fn list(name: Option<&str>, global: &Global) -> EngineResult {
+    let cluster = fetch_cluster_status(global);
+    let empty_status = ClusterStatus::default();
+    let snapshots = collect_snapshots(name, cluster.as_ref().unwrap_or(&empty_status), global);
+    let found = match cluster.and_then(|cluster| collect_copies(name, &cluster, global)) {
+        // A snapshot can be reported even when no engine is running.
+        Err(_) if !snapshots.is_empty() => Vec::new(),
         other => other?,
     };
-    let all: Vec<&KeptTree> = found.iter().flat_map(|(_, trees)| &trees.kept).collect();
-    let pending: Vec<(&Keeper, &PendingCopy)> = found
+    let all: Vec<&ConflictCopyInfo> = found.iter().flat_map(|(_, copies)| &copies.kept).collect();
+    let pending: Vec<(&CopyHolder, &PendingCopy)> = found
         .iter()
-        .flat_map(|(keeper, response)| response.pending.iter().map(move |copy| (keeper, copy)))
+        .flat_map(|(holder, response)| response.pending.iter().map(move |copy| (holder, copy)))
         .collect();
     if global.json {
-        let named = |(name, state): &(String, Shown)| {
-            let mut state = json!(state);
-            state["module"] = json!(name);
-            state
+        let with_origin = |(name, snapshot): &(String, SnapshotStatus)| {
+            let mut snapshot = json!(snapshot);
+            snapshot["module"] = json!(name);
+            snapshot
         };
-        let pending = pending.iter().map(|(keeper, copy)| {
-            json!({ "module": keeper.name(), "node": keeper.node(), "path": copy.path, "error": copy.error })
+        let pending = pending.iter().map(|(holder, copy)| {
+            json!({ "module": holder.name(), "node": holder.node(), "path": copy.path, "error": copy.error })
         });
         output::object(
-            &json!({ "kept": all, "pending": Vec::from_iter(pending), "consistent": states.iter().map(named).collect::<Vec<_>>() }),
+            &json!({ "kept": all, "pending": Vec::from_iter(pending), "consistent": snapshots.iter().map(with_origin).collect::<Vec<_>>() }),
         );
         return Ok(());
     }
-    states
+    snapshots
         .iter()
-        .for_each(|(name, state)| output::text(&render::consistent(name, state)));
-    for (keeper, copy) in &pending {
-        output::text(&render::pending_copy(keeper.name(), keeper.node(), copy));
+        .for_each(|(name, snapshot)| output::text(&render::pre_resync_snapshot(name, snapshot)));
+    for (holder, copy) in &pending {
+        output::text(&render::pending_copy(holder.name(), holder.node(), copy));
     }
-    if all.is_empty() && !(states.is_empty() && pending.is_empty()) {
+    if all.is_empty() && !(snapshots.is_empty() && pending.is_empty()) {
         return Ok(());
     }
     if all.is_empty() {
-        output::line("nothing is kept");
+        output::line("no conflict copies");
     } else {
         all.iter()
-            .for_each(|tree| output::text(&render::kept(tree)));
+            .for_each(|tree| output::text(&render::conflict_copy(tree)));
     }
     Ok(())
 }
 
-/// Who has the tree of this name.
-fn keeper_of(name: Option<&str>, id: &str, what: &str, global: &Global) -> Result<Keeper, Failure> {
-    let found = look(name, &cluster(global)?, global)?
+/// Finds the replica that holds the conflict copy `id`. `verb` names the operation in the error
+/// message.
+fn find_holder(
+    name: Option<&str>,
+    id: &str,
+    verb: &str,
+    global: &Global,
+) -> Result<CopyHolder, Failure> {
+    let found = collect_copies(name, &fetch_cluster_status(global)?, global)?
         .into_iter()
-        .find(|(_, trees)| trees.kept.iter().any(|tree| tree.id == id));
-    found.map(|(keeper, _)| keeper).ok_or_else(|| {
-        let (why, cure) = (
-            "nothing of that name is kept",
-            "`understudy kept` lists what is",
+        .find(|(_, copies)| copies.kept.iter().any(|copy| copy.id == id));
+    found.map(|(holder, _)| holder).ok_or_else(|| {
+        let (reason, hint) = (
+            "there is no conflict copy with that ID",
+            "run `understudy kept` to list the conflict copies",
         );
         Failure::new(
             FailureKind::Failed,
-            format!("cannot {what} {id}"),
-            why,
-            cure,
+            format!("cannot {verb} {id}"),
+            reason,
+            hint,
         )
     })
 }
 
-fn remove(name: Option<&str>, id: &str, global: &Global) -> Outcome {
-    let keeper = keeper_of(name, id, "remove", global)?;
-    keeper.ask::<Confirmed>(Request::KeptRemove { id: id.to_owned() }, global)?;
+fn remove(name: Option<&str>, id: &str, global: &Global) -> EngineResult {
+    let holder = find_holder(name, id, "remove", global)?;
+    holder.query::<Confirmed>(Request::KeptRemove { id: id.to_owned() }, global)?;
     if global.json {
-        let (name, node) = (keeper.name(), keeper.node());
+        let (name, node) = (holder.name(), holder.node());
         output::object(&json!({ "module": name, "node": node, "removed": id }));
     }
     Ok(())
 }
 
-/// Copies a tree out, on the node where it lies.
-fn export(name: Option<&str>, id: &str, to: &str, global: &Global) -> Outcome {
-    let keeper = keeper_of(name, id, "copy", global)?;
-    let to = std::path::absolute(to).unwrap_or_else(|_| Path::new(to).to_owned());
-    let answer: Exported = keeper.ask(
+/// Exports a conflict copy to a directory on the node that holds the copy.
+fn export(name: Option<&str>, id: &str, destination: &str, global: &Global) -> EngineResult {
+    let holder = find_holder(name, id, "copy", global)?;
+    let destination =
+        std::path::absolute(destination).unwrap_or_else(|_| Path::new(destination).to_owned());
+    let response: ExportResponse = holder.query(
         Request::KeptExport {
             id: id.to_owned(),
-            to: to.clone(),
+            to: destination.clone(),
         },
         global,
     )?;
-    let (name, node) = (keeper.name(), keeper.node());
+    let (name, node) = (holder.name(), holder.node());
     if global.json {
-        let mut value = json!(answer);
+        let mut value = json!(response);
         value["module"] = json!(name);
         value["node"] = json!(node);
         output::object(&value);
         return Ok(());
     }
-    let place = node.map(|node| format!(" on {node}")).unwrap_or_default();
-    let what = if answer.whole {
-        "everything as it was there: an application can be started on it, away from the address and port of the one that serves"
+    let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    let contents = if response.whole {
+        "the complete directory tree: an application can be started on it, using a different address and port than the live instance"
     } else {
-        "only what had changed there: single files can be used, a database cannot be started on it"
+        "only the files that had changed: individual files can be used, but a database cannot be started on it"
     };
     output::line(&output::one_line(&format!(
-        "{}{place} holds {what}",
-        to.display()
+        "{}{location} contains {contents}",
+        destination.display()
     )));
     Ok(())
 }

@@ -1,173 +1,194 @@
-//! `understudy log`: what happened to a module. `wait`: until it has arrived in a state.
+//! `understudy log`, which prints the event log of a module, and `understudy wait`, which blocks
+//! until a module reaches a state.
 
-use crate::args::{Global, LogArgs, StateWord, WaitArgs};
-use crate::model::OnNode;
+use crate::args::{Global, LogArgs, TargetState, WaitArgs};
+use crate::model::ModuleOnNode;
 use crate::{node, output, render};
-use cluster::api::{Events, Log, Request};
+use cluster::api::{LogRequest, LogResponse, Request};
 use cluster::module::events::{self, Entry};
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// The daemon waits so long for something new.
-const WAIT: Duration = Duration::from_secs(10);
-/// Before a daemon that went away is asked again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// How long the daemon holds a long poll open while there are no new events.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before retrying a failed request to the daemon.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub fn log(args: &LogArgs, global: &Global) -> Outcome {
-    let asked = node::ask::<Events>(
+pub fn log(args: &LogArgs, global: &Global) -> EngineResult {
+    let result = node::call::<LogResponse>(
         global,
-        &request(
+        &build_request(
             args,
-            &Log {
+            &LogRequest {
                 count: Some(args.lines.into()),
-                ..Log::default()
+                ..LogRequest::default()
             },
         ),
-        node::ANSWER,
+        node::REQUEST_TIMEOUT,
     );
-    let answer = match asked {
-        Ok(answer) => answer,
-        Err(failure) if node::is_away(&failure) && !args.follow && args.node.is_none() => {
-            return from_file(args, global, failure);
+    let response = match result {
+        Ok(response) => response,
+        Err(failure) if node::is_daemon_down(&failure) && !args.follow && args.node.is_none() => {
+            return print_log_file(args, global, failure);
         }
         Err(failure) => return Err(failure),
     };
-    answer
+    response
         .events
         .iter()
-        .for_each(|entry| show(entry, global.json));
+        .for_each(|entry| print_entry(entry, global.json));
     if args.follow {
-        follow(args, answer.position, global)
+        follow_log(args, response.position, global)
     } else {
         Ok(())
     }
 }
 
-fn request(args: &LogArgs, log: &Log) -> Request {
-    Request::Log(Log {
+fn build_request(args: &LogArgs, log: &LogRequest) -> Request {
+    Request::ReadLog(LogRequest {
         module: args.module.clone(),
         node: args.node.clone(),
         ..log.clone()
     })
 }
 
-/// What was written is there without a daemon as well.
-fn from_file(args: &LogArgs, global: &Global, away: Failure) -> Outcome {
+/// Reads the log file directly when the daemon is not running. Returns `daemon_error` if there is
+/// no such file.
+fn print_log_file(args: &LogArgs, global: &Global, daemon_error: Failure) -> EngineResult {
     let file = global
         .state
         .join("log")
         .join(format!("{}.log", args.module));
     if args.module.contains('/') || !file.is_file() {
-        return Err(away);
+        return Err(daemon_error);
     }
     let count = args.lines as usize;
-    let found = events::read(&file, count).map_err(|why| Failure {
-        why: format!("{}; its file: {why}", away.why),
-        ..away
+    let entries = events::read(&file, count).map_err(|err| Failure {
+        reason: format!(
+            "{}; failed to read the log file: {err}",
+            daemon_error.reason
+        ),
+        ..daemon_error
     })?;
-    found.iter().for_each(|entry| show(entry, global.json));
+    entries
+        .iter()
+        .for_each(|entry| print_entry(entry, global.json));
     Ok(())
 }
 
-/// Until it is interrupted.
-fn follow(args: &LogArgs, mut after: u64, global: &Global) -> Outcome {
+/// Prints new events as they arrive, until the process is interrupted.
+fn follow_log(args: &LogArgs, mut after: u64, global: &Global) -> EngineResult {
     loop {
-        let wait = Log {
+        let poll = LogRequest {
             after: Some(after),
             count: Some(1000),
-            wait_ms: WAIT.as_millis() as u64,
-            ..Log::default()
+            wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
+            ..LogRequest::default()
         };
-        match node::ask::<Events>(global, &request(args, &wait), node::ANSWER) {
-            Ok(answer) => {
-                for entry in answer.events {
+        match node::call::<LogResponse>(global, &build_request(args, &poll), node::REQUEST_TIMEOUT)
+        {
+            Ok(response) => {
+                for entry in response.events {
                     after = after.max(entry.seq);
-                    show(&entry, global.json);
+                    print_entry(&entry, global.json);
                 }
             }
             Err(failure) => {
-                tracing::debug!(%failure, "asked again soon");
-                std::thread::sleep(AGAIN);
+                tracing::debug!(%failure, "log request failed; retrying");
+                std::thread::sleep(RETRY_DELAY);
             }
         }
     }
 }
 
-fn show(entry: &Entry, as_json: bool) {
+fn print_entry(entry: &Entry, as_json: bool) {
     output::line(&if as_json {
         json!(entry).to_string()
     } else {
-        render::cluster::logged(entry)
+        render::cluster::log_line(entry)
     });
 }
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(200);
+/// Interval between status polls of `wait`.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub fn wait(args: &WaitArgs, global: &Global) -> Outcome {
+pub fn wait(args: &WaitArgs, global: &Global) -> EngineResult {
     let started = Instant::now();
-    let wanted = args.wanted().ok_or_else(|| {
-        let why = format!("{} is no state", args.state.display());
+    let target_state = args.target_state().ok_or_else(|| {
+        let reason = format!("{} is not a valid state", args.state.display());
         Failure::new(
             FailureKind::Usage,
             "cannot wait",
-            why,
-            "name STOP, WAIT, ALONE, PRIM, SECOND or UP with --state",
+            reason,
+            "pass STOP, WAIT, ALONE, PRIM, SECOND or UP to --state",
         )
     })?;
     let mut module = node::module(global, &args.module)?;
     let name = args.node.clone().unwrap_or_else(|| module.node.clone());
-    if module.on(&name).is_none() {
-        let known: Vec<&str> = module.nodes.iter().map(|on| on.node.as_str()).collect();
-        let why = format!("{} does not run on {name}", args.module);
+    if module.on_node(&name).is_none() {
+        let node_names: Vec<&str> = module
+            .nodes
+            .iter()
+            .map(|node_status| node_status.node.as_str())
+            .collect();
+        let reason = format!("{} is not configured on {name}", args.module);
         return Err(Failure::new(
             FailureKind::Usage,
             format!("cannot wait for {}", args.module),
-            why,
-            format!("name one of {}", known.join(", ")),
+            reason,
+            format!("specify one of {}", node_names.join(", ")),
         ));
     }
     loop {
-        let on = module.on(&name).cloned().unwrap_or_default();
-        if arrived(&on, wanted) {
-            return tell(args, &name, &on, started, global);
+        let node_status = module.on_node(&name).cloned().unwrap_or_default();
+        if has_reached(&node_status, target_state) {
+            return print_wait_result(args, &name, &node_status, started, global);
         }
         if started.elapsed() >= args.timeout {
-            let what = format!("{} is not {} on {name}", args.module, wanted.word());
-            let why = format!(
-                "it is {} ({}): {}",
-                on.state,
-                on.readiness.word(),
-                on.reason
+            let summary = format!("{} is not {} on {name}", args.module, target_state.as_str());
+            let reason = format!(
+                "its state is {} ({}): {}",
+                node_status.state,
+                node_status.readiness.as_str(),
+                node_status.reason
             );
             return Err(Failure::new(
                 FailureKind::TimedOut,
-                what,
-                why,
+                summary,
+                reason,
                 format!("see `understudy log {}`", args.module),
             ));
         }
-        std::thread::sleep(LOOK);
-        // A daemon may be restarted meanwhile.
-        if let Ok(now) = node::module(global, &args.module) {
-            module = now;
+        std::thread::sleep(POLL_INTERVAL);
+        // The daemon may be restarting, so a failed poll is ignored.
+        if let Ok(latest) = node::module(global, &args.module) {
+            module = latest;
         }
     }
 }
 
-/// What serves or follows does so only when it is ready.
-fn arrived(on: &OnNode, state: StateWord) -> bool {
-    let rests = matches!(state, StateWord::Stop | StateWord::Wait);
-    on.reachable && on.state == state.word() && (rests || on.is_ready())
+/// Returns true if the node is reachable and in `state`. Every state except `STOP` and
+/// `LONG_POLL_TIMEOUT` also requires the node to be ready.
+fn has_reached(node_status: &ModuleOnNode, state: TargetState) -> bool {
+    let is_inactive = matches!(state, TargetState::Stop | TargetState::Wait);
+    node_status.reachable
+        && node_status.state == state.as_str()
+        && (is_inactive || node_status.is_ready())
 }
 
-fn tell(args: &WaitArgs, name: &str, on: &OnNode, started: Instant, global: &Global) -> Outcome {
+fn print_wait_result(
+    args: &WaitArgs,
+    name: &str,
+    node_status: &ModuleOnNode,
+    started: Instant,
+    global: &Global,
+) -> EngineResult {
     if global.json {
         let seconds = started.elapsed().as_secs_f64();
-        let value = json!({ "module": args.module, "node": name, "state": on.state, "readiness": on.readiness,
-                            "reason": on.reason, "reason_code": on.reason_code, "seconds": seconds });
+        let value = json!({ "module": args.module, "node": name, "state": node_status.state, "readiness": node_status.readiness,
+                            "reason": node_status.reason, "reason_code": node_status.reason_code, "seconds": seconds });
         output::object(&value);
     }
     Ok(())
@@ -176,46 +197,46 @@ fn tell(args: &WaitArgs, name: &str, on: &OnNode, started: Instant, global: &Glo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Standing;
+    use crate::model::ModuleState;
     use cluster::failover::Readiness;
 
     #[test]
-    fn what_serves_has_to_be_ready_and_what_rests_has_not() {
-        let on = |state: &str, readiness: Readiness, reachable| {
-            let said_last = Standing {
+    fn wait_requires_readiness_only_for_active_states() {
+        let node_status = |state: &str, readiness: Readiness, reachable| {
+            let last_reported = ModuleState {
                 state: state.into(),
                 readiness,
-                ..Standing::default()
+                ..ModuleState::default()
             };
-            OnNode {
-                said_last,
+            ModuleOnNode {
+                last_reported,
                 reachable,
-                ..OnNode::default()
+                ..ModuleOnNode::default()
             }
         };
-        assert!(arrived(
-            &on("PRIM", Readiness::Ready, true),
-            StateWord::Prim
+        assert!(has_reached(
+            &node_status("PRIM", Readiness::Ready, true),
+            TargetState::Prim
         ));
-        assert!(!arrived(
-            &on("PRIM", Readiness::Transient, true),
-            StateWord::Prim
+        assert!(!has_reached(
+            &node_status("PRIM", Readiness::Transient, true),
+            TargetState::Prim
         ));
-        assert!(!arrived(
-            &on("PRIM", Readiness::Ready, false),
-            StateWord::Prim
+        assert!(!has_reached(
+            &node_status("PRIM", Readiness::Ready, false),
+            TargetState::Prim
         ));
-        assert!(!arrived(
-            &on("ALONE", Readiness::Ready, true),
-            StateWord::Prim
+        assert!(!has_reached(
+            &node_status("ALONE", Readiness::Ready, true),
+            TargetState::Prim
         ));
-        assert!(arrived(
-            &on("WAIT", Readiness::Transient, true),
-            StateWord::Wait
+        assert!(has_reached(
+            &node_status("WAIT", Readiness::Transient, true),
+            TargetState::Wait
         ));
-        assert!(arrived(
-            &on("STOP", Readiness::NotReady, true),
-            StateWord::Stop
+        assert!(has_reached(
+            &node_status("STOP", Readiness::NotReady, true),
+            TargetState::Stop
         ));
     }
 }

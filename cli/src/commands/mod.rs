@@ -1,4 +1,4 @@
-//! The commands, those of one kind in a file.
+//! The implementations of the commands, grouped into files by topic.
 
 mod config;
 mod declines;
@@ -6,9 +6,9 @@ mod fence;
 mod help;
 mod import;
 mod kept;
+mod lifecycle;
 mod log;
 mod module;
-mod order;
 mod process;
 mod replica;
 mod setup;
@@ -23,7 +23,7 @@ use crate::demo;
 use fsrepl::report::Failure;
 use std::process::ExitCode;
 
-/// Runs the command that was asked for.
+/// Runs the command given on the command line.
 pub fn run(cli: &Cli) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     if matches!(
@@ -31,17 +31,17 @@ pub fn run(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Stop(_) | Command::Swap(_) | Command::Shutdown(_) | Command::Release(_)
     ) || matches!(&cli.command, Command::Verify(args) if args.may_swap())
     {
-        step_aside(global);
+        leave_working_directory(global);
     }
     let outcome = match &cli.command {
         Command::Mount(args) => process::mount(args, global),
         Command::Receive(args) => process::receive(args, global),
         Command::Status(args) => status::status(args, global),
-        Command::Start(args) => order::start(args, global),
-        Command::Stop(args) => order::stop(args, global),
-        Command::Restart(args) => order::restart(args, global),
-        Command::Swap(args) => order::swap(args, global),
-        Command::Promote(args) => order::promote(args, global),
+        Command::Start(args) => lifecycle::start(args, global),
+        Command::Stop(args) => lifecycle::stop(args, global),
+        Command::Restart(args) => lifecycle::restart(args, global),
+        Command::Swap(args) => lifecycle::swap(args, global),
+        Command::Promote(args) => lifecycle::promote(args, global),
         Command::Failover(args) => switch::failover(args, global),
         Command::Checks(args) => switch::checks(args, global),
         Command::Reset(args) => switch::reset(args, global),
@@ -77,18 +77,19 @@ pub fn run(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Demo(args) => demo::run(args, global.json),
         Command::Completions(args) => help::completions(args),
         Command::Man(args) => help::man(args),
-        Command::DemoPart(part) => demo::part(part),
+        Command::DemoPart(part) => demo::run_part(part),
     };
     outcome.map(|()| ExitCode::SUCCESS)
 }
 
-/// Whoever stands in a replicated directory when its node leaves it is ended, and this command is to tell what came of that.
-fn step_aside(global: &Global) {
+/// Changes the working directory to `/`. Processes inside a replicated directory are killed when it
+/// is unmounted, and this command must survive to report the result.
+fn leave_working_directory(global: &Global) {
     if [&global.config, &global.state, &global.run]
         .iter()
-        .all(|place| place.is_absolute())
+        .all(|dir| dir.is_absolute())
     {
-        // Where it cannot, it stays where it is, and goes with the others.
+        // If this fails, the process may be killed along with the others.
         let _ = std::env::set_current_dir("/");
     }
 }

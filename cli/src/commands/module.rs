@@ -1,46 +1,48 @@
-//! `understudy module`: modules made from templates.
+//! `understudy module`: lists templates and creates modules from them.
 
 use crate::args::{CreateArgs, Global, ModuleCommand, ModuleCommandArgs, TemplatesArgs};
 use crate::output;
-use cluster::config::create::{find_out, must_be_name, write};
+use cluster::config::create::{detect_values, validate_name, write_module};
 use cluster::config::{self, Problem};
-use cluster::templates::{self, Rendered, Template, Values};
-use fsrepl::node::options::Outcome;
+use cluster::templates::{self, RenderedFile, Template, Values};
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::path::Path;
 
-pub fn run(args: &ModuleCommandArgs, global: &Global) -> Outcome {
+pub fn run(args: &ModuleCommandArgs, global: &Global) -> EngineResult {
     match &args.command {
         ModuleCommand::Templates(args) => list(args, global),
         ModuleCommand::Create(args) => create(args, global),
     }
 }
 
-pub(super) fn usage(what: &str, why: &dyn std::fmt::Display, cure: &str) -> Failure {
-    Failure::new(FailureKind::Usage, what, why.to_string(), cure)
+pub(super) fn usage_error(summary: &str, reason: &dyn std::fmt::Display, hint: &str) -> Failure {
+    Failure::new(FailureKind::Usage, summary, reason.to_string(), hint)
 }
 
-fn find(name: &str) -> Result<&'static Template, Failure> {
-    templates::find(name).map_err(|why| {
-        usage(
+fn find_template(name: &str) -> Result<&'static Template, Failure> {
+    templates::find(name).map_err(|err| {
+        usage_error(
             "cannot use that template",
-            &why,
+            &err,
             "see `understudy module templates`",
         )
     })
 }
 
-fn list(args: &TemplatesArgs, global: &Global) -> Outcome {
-    let one = args.name.as_deref().map(find).transpose()?;
-    let all: Vec<&Template> =
-        one.map_or_else(|| templates::templates().iter().collect(), |one| vec![one]);
+fn list(args: &TemplatesArgs, global: &Global) -> EngineResult {
+    let selected = args.name.as_deref().map(find_template).transpose()?;
+    let all: Vec<&Template> = selected.map_or_else(
+        || templates::templates().iter().collect(),
+        |selected| vec![selected],
+    );
     if global.json {
-        let templates: Vec<Value> = all.iter().map(|template| describe(template)).collect();
+        let templates: Vec<Value> = all.iter().map(|template| template_json(template)).collect();
         output::line(&json!({ "schema": output::SCHEMA, "templates": templates }).to_string());
-    } else if one.is_some() {
+    } else if selected.is_some() {
         all.iter()
-            .for_each(|template| output::text(&keys(template)));
+            .for_each(|template| output::text(&format_keys(template)));
     } else {
         let width = all
             .iter()
@@ -53,15 +55,15 @@ fn list(args: &TemplatesArgs, global: &Global) -> Outcome {
                 template.name,
                 template.kind,
                 template.summary,
-                proof(template)
+                test_status(template)
             ));
         }
-        output::line("\nthe keys of one: understudy module templates NAME");
+        output::line("\nto list the keys of a template: understudy module templates NAME");
     }
     Ok(())
 }
 
-fn proof(template: &Template) -> String {
+fn test_status(template: &Template) -> String {
     if template.proven {
         format!(" (tested with {})", template.proven_on)
     } else {
@@ -69,7 +71,7 @@ fn proof(template: &Template) -> String {
     }
 }
 
-fn describe(template: &Template) -> Value {
+fn template_json(template: &Template) -> Value {
     let keys: Vec<Value> = template
         .keys
         .iter()
@@ -79,69 +81,79 @@ fn describe(template: &Template) -> Value {
             "proven_on": template.proven_on, "keys": keys })
 }
 
-fn keys(template: &Template) -> String {
+fn format_keys(template: &Template) -> String {
     let mut text = format!(
         "{}  {}\n  {}{}\n",
         template.name,
         template.kind,
         template.summary,
-        proof(template)
+        test_status(template)
     );
     for key in &template.keys {
-        let need = match (&key.default, key.required) {
-            (_, true) => "needed".to_owned(),
+        let requirement = match (&key.default, key.required) {
+            (_, true) => "required".to_owned(),
             (Some(default), _) => format!("default {default}"),
-            (None, _) => "may be left out".to_owned(),
+            (None, _) => "optional".to_owned(),
         };
         text += &format!(
-            "  --set {}={}\n      {} ({need})\n",
+            "  --set {}={}\n      {} ({requirement})\n",
             key.name, key.example, key.meaning
         );
     }
     text
 }
 
-fn create(args: &CreateArgs, global: &Global) -> Outcome {
-    must_be_name(&args.name)?;
+fn create(args: &CreateArgs, global: &Global) -> EngineResult {
+    validate_name(&args.name)?;
     let mut values = Values::new();
     for (key, value) in &args.set {
         if values.insert(key.clone(), value.clone()).is_some() {
-            return Err(usage(
-                "cannot make the module",
+            return Err(usage_error(
+                "cannot create the module",
                 &format!("{key} is set twice"),
                 "set it once",
             ));
         }
     }
-    let seen = args
+    let proposal = args
         .from_unit
         .as_deref()
         .map(|unit| super::unit::propose(unit, &mut values))
         .transpose()?;
-    let template = find(args.from.as_deref().unwrap_or(cli::unit::TEMPLATE))?;
-    let cure = format!("see `understudy module templates {}`", template.name);
-    let found = find_out(template, &mut values, &global.config)?;
+    let template = find_template(args.from.as_deref().unwrap_or(cli::unit::TEMPLATE))?;
+    let hint = format!("see `understudy module templates {}`", template.name);
+    let detected = detect_values(template, &mut values, &global.config)?;
     let mut files = templates::render(template, &values)
-        .map_err(|why| usage("cannot make the module", &why, &cure))?;
-    if let Some(seen) = &seen {
-        files[0].bytes = seen.complete(&files[0].bytes);
+        .map_err(|err| usage_error("cannot create the module", &err, &hint))?;
+    if let Some(proposal) = &proposal {
+        files[0].bytes = proposal.complete_module_file(&files[0].bytes);
     }
     if args.dry_run {
-        // The scripts are the template's, and long.
-        tell_files(if seen.is_some() { &files[..1] } else { &files }, global);
+        // With `--from-unit`, print only `module.toml`: the scripts are long and come unchanged
+        // from the template.
+        print_files(
+            if proposal.is_some() {
+                &files[..1]
+            } else {
+                &files
+            },
+            global,
+        );
         return Ok(());
     }
-    let folder = global.config.join("modules").join(&args.name);
-    write(&folder, &files)?;
-    let checked = problems(&global.config, &args.name);
+    let module_dir = global.config.join("modules").join(&args.name);
+    write_module(&module_dir, &files)?;
+    let checked = validate_module(&global.config, &args.name);
     if !global.json {
-        if !found.is_empty() {
-            output::line(&format!("found: {}", found.join(", ")));
+        if !detected.is_empty() {
+            output::line(&format!("detected: {}", detected.join(", ")));
         }
-        seen.iter().for_each(|seen| output::text(&seen.words()));
+        proposal
+            .iter()
+            .for_each(|proposal| output::text(&proposal.explanation()));
     }
-    tell(
-        &folder,
+    print_created(
+        &module_dir,
         &files,
         checked.as_deref(),
         (args, template),
@@ -150,9 +162,12 @@ fn create(args: &CreateArgs, global: &Global) -> Outcome {
     match checked.unwrap_or_default().first() {
         None => Ok(()),
         Some(first) => {
-            let what = format!("{} was made, and has to be corrected", folder.display());
-            Err(usage(
-                &what,
+            let summary = format!(
+                "{} was created, but its configuration is invalid",
+                module_dir.display()
+            );
+            Err(usage_error(
+                &summary,
                 first,
                 "correct it, then run `understudy config check`",
             ))
@@ -160,8 +175,9 @@ fn create(args: &CreateArgs, global: &Global) -> Outcome {
     }
 }
 
-/// What is wrong with the new module; none: there is no cluster yet that it could be judged by.
-pub(super) fn problems(directory: &Path, name: &str) -> Option<Vec<Problem>> {
+/// Validates the new module and returns its problems, or `None` if there is no cluster
+/// configuration to validate it against yet.
+pub(super) fn validate_module(directory: &Path, name: &str) -> Option<Vec<Problem>> {
     if !directory.join(config::load::CLUSTER_FILE).exists() {
         return None;
     }
@@ -173,7 +189,7 @@ pub(super) fn problems(directory: &Path, name: &str) -> Option<Vec<Problem>> {
     })
 }
 
-pub(super) fn tell_files(files: &[Rendered], global: &Global) {
+pub(super) fn print_files(files: &[RenderedFile], global: &Global) {
     if global.json {
         let all: Vec<Value> = files
             .iter()
@@ -184,48 +200,48 @@ pub(super) fn tell_files(files: &[Rendered], global: &Global) {
         );
     }
     for file in files {
-        let mark = if file.executable { " (executable)" } else { "" };
+        let suffix = if file.executable { " (executable)" } else { "" };
         output::line(&format!(
-            "==> {}{mark} <==\n{}",
+            "==> {}{suffix} <==\n{}",
             file.path,
             String::from_utf8_lossy(&file.bytes)
         ));
     }
 }
 
-fn tell(
-    folder: &Path,
-    files: &[Rendered],
+fn print_created(
+    module_dir: &Path,
+    files: &[RenderedFile],
     checked: Option<&[Problem]>,
     (args, template): (&CreateArgs, &Template),
     global: &Global,
 ) {
     if global.json {
         let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
-        let value = json!({ "schema": output::SCHEMA, "module": args.name, "folder": folder.display().to_string(), "files": paths,
+        let value = json!({ "schema": output::SCHEMA, "module": args.name, "folder": module_dir.display().to_string(), "files": paths,
                             "checked": checked.is_some(), "problems": checked.unwrap_or_default() });
         return output::line(&value.to_string());
     }
     output::line(&format!(
-        "{} made from {}",
-        folder.display(),
+        "{} created from {}",
+        module_dir.display(),
         args.from_unit.as_deref().unwrap_or(template.name)
     ));
     match checked {
         None => output::line(
-            "not checked: there is no cluster.toml yet; make one with `understudy init`",
+            "not validated: there is no cluster.toml yet; create one with `understudy init`",
         ),
         Some([]) => {
             let start = match template.kind.as_str() {
                 "mirror" => format!(
-                    "on the node that has the good data `understudy promote {} --accept first`",
+                    "`understudy promote {} --accept first` on the node that has the data to keep",
                     args.name
                 ),
                 _ => format!("`understudy start {}`", args.name),
             };
             output::line(&format!(
-                "next: `understudy config push`, then {start}; {}/README.md has more",
-                folder.display()
+                "next: `understudy config push`, then {start}; see {}/README.md for details",
+                module_dir.display()
             ));
         }
         Some(problems) => problems
@@ -239,9 +255,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_template_says_what_it_takes() {
+    fn template_listing_shows_every_key() {
         for template in templates::templates() {
-            let text = keys(template);
+            let text = format_keys(template);
             assert!(
                 template
                     .keys

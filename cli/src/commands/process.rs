@@ -1,5 +1,6 @@
-//! What runs one process in the foreground: a directory by hand (`mount` on the primary, `receive` on the secondary, `keygen` for the
-//! secret of the pair), one module's `engine` for the daemon, this node's `daemon`, and the `witness` on a third host.
+//! Commands that run a process in the foreground: `mount` (primary) and `receive` (secondary) for a
+//! directory without a cluster, `engine` (started by the daemon for a module), `daemon` and
+//! `witness`. Also `keygen`, which creates the shared key of a pair.
 
 use crate::args::{
     DaemonArgs, EngineArgs, Global, KeygenArgs, MountArgs, ReceiveArgs, WitnessArgs,
@@ -7,7 +8,7 @@ use crate::args::{
 use crate::{engine, output, replica, stream};
 use cluster::daemon::{self, AfterExit, Options};
 use cluster::witness::WitnessServer;
-use fsrepl::node::options::{Listen, MountOptions, Outcome, ReceiveOptions};
+use fsrepl::node::options::{EngineResult, Listen, MountOptions, ReceiveOptions};
 use fsrepl::report::{EngineEvent, Failure, FailureKind};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -17,17 +18,17 @@ use std::path::Path;
 use std::process::Command;
 use std::time::SystemTime;
 
-pub fn mount(args: &MountArgs, global: &Global) -> Outcome {
-    engine::primary::run(options(args, global)?, output::reporter(global.json))
+pub fn mount(args: &MountArgs, global: &Global) -> EngineResult {
+    engine::primary::run(mount_options(args, global)?, output::reporter(global.json))
 }
 
-fn options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
-    let dir = replica::directory(&args.dir)?;
+fn mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
+    let dir = replica::canonical_directory(&args.dir)?;
     Ok(MountOptions {
-        name: replica::replica(args.name.as_deref(), &dir),
+        name: replica::replica_name(args.name.as_deref(), &dir),
         dir,
         to: args.to,
-        auth: engine::auth(args.protection.key.as_deref())?,
+        auth: engine::load_auth(args.protection.key.as_deref())?,
         ack: args.ack,
         alone: args.alone,
         exclude: args.exclude.clone(),
@@ -37,12 +38,12 @@ fn options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
         peer_timeout: args.peer_timeout,
         resync_max_rate: args.resync_max_rate.unwrap_or(0),
         passthrough: args.passthrough,
-        places: global.places(),
+        dirs: global.runtime_dirs(),
         clustered: None,
     })
 }
 
-pub fn receive(args: &ReceiveArgs, global: &Global) -> Outcome {
+pub fn receive(args: &ReceiveArgs, global: &Global) -> EngineResult {
     engine::receive::run(
         receive_options(args, global)?,
         output::reporter(global.json),
@@ -50,34 +51,34 @@ pub fn receive(args: &ReceiveArgs, global: &Global) -> Outcome {
 }
 
 fn receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveOptions, Failure> {
-    let dir = replica::directory(&args.dir)?;
+    let dir = replica::canonical_directory(&args.dir)?;
     Ok(ReceiveOptions {
-        name: replica::replica(args.name.as_deref(), &dir),
+        name: replica::replica_name(args.name.as_deref(), &dir),
         dir,
         listen: Listen::Address(args.listen),
-        auth: engine::auth(args.key.as_deref())?,
+        auth: engine::load_auth(args.key.as_deref())?,
         discard_local: args.discard_local,
         transport: args.transport,
         peer_timeout: args.peer_timeout,
-        keep_budget: args.keep_budget,
+        snapshot_budget: args.keep_budget,
         write_order: Default::default(),
-        places: global.places(),
+        dirs: global.runtime_dirs(),
     })
 }
 
-pub fn engine(args: &EngineArgs, global: &Global) -> Outcome {
-    stream::turn_over();
-    cluster::engine::run(&args.spec, global.places(), output::reporter(true))
+pub fn engine(args: &EngineArgs, global: &Global) -> EngineResult {
+    stream::enable_rotation();
+    cluster::engine::run(&args.spec, global.runtime_dirs(), output::reporter(true))
 }
 
-pub fn daemon(args: &DaemonArgs, global: &Global) -> Outcome {
-    let program = std::env::current_exe().map_err(|why| {
-        let cure = "mount /proc";
+pub fn daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
+    let program = std::env::current_exe().map_err(|err| {
+        let hint = "mount /proc";
         Failure::new(
             FailureKind::Failed,
-            "cannot tell where this program is",
-            why.to_string(),
-            cure,
+            "cannot determine the path of this executable",
+            err.to_string(),
+            hint,
         )
     })?;
     let options = Options {
@@ -89,63 +90,66 @@ pub fn daemon(args: &DaemonArgs, global: &Global) -> Outcome {
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let json = global.json;
-    let then = daemon::run(&options, move || {
-        // Where systemd waits for it.
-        let _ = cluster::ready();
+    let after_exit = daemon::run(&options, move || {
+        // Has an effect only if systemd is waiting for the notification.
+        let _ = cluster::notify_systemd_ready();
         output::line(&if json {
             json!({ "schema": output::SCHEMA, "event": "ready", "time": output::time(SystemTime::now()) }).to_string()
         } else {
             "ready".to_owned()
         });
     })?;
-    match then {
-        AfterExit::Nothing => Ok(()),
-        AfterExit::Anew => Err(anew(&options.program)),
+    match after_exit {
+        AfterExit::Exit => Ok(()),
+        AfterExit::Restart => Err(reexec(&options.program)),
     }
 }
 
-/// The same process with the same words: whoever looks after this daemon has nothing to do. Returns only when that fails.
-fn anew(program: &Path) -> Failure {
-    let why = Command::new(program)
+/// Re-executes the daemon in the same process with the same arguments, so that its service manager
+/// is not involved. Returns only on failure.
+fn reexec(program: &Path) -> Failure {
+    let err = Command::new(program)
         .args(std::env::args_os().skip(1))
         .exec();
     Failure::new(
         FailureKind::Failed,
-        "the daemon cannot begin anew",
-        why.to_string(),
-        "start it: `systemctl start understudy`",
+        "cannot restart the daemon",
+        err.to_string(),
+        "start it with `systemctl start understudy`",
     )
 }
 
-/// Where the records are, below the state directory.
-const RECORDS: &str = "witness";
+/// The directory of the witness records, relative to the state directory.
+const WITNESS_RECORDS_DIR: &str = "witness";
 
-pub fn witness(args: &WitnessArgs, global: &Global) -> Outcome {
-    // Before anything is started, so that no signal is missed.
-    let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(|why| {
+pub fn witness(args: &WitnessArgs, global: &Global) -> EngineResult {
+    // Register the handlers before starting the server, so that no signal is missed.
+    let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(|err| {
         Failure::new(
             FailureKind::Failed,
             "cannot run the witness",
-            why.to_string(),
-            "see the log for what happened before",
+            err.to_string(),
+            "see the log for earlier errors",
         )
     })?;
-    let server = WitnessServer::start(args.listen, &args.keys, &global.state.join(RECORDS))?;
+    let server = WitnessServer::start(
+        args.listen,
+        &args.keys,
+        &global.state.join(WITNESS_RECORDS_DIR),
+    )?;
     output::reporter(global.json)(EngineEvent::Ready);
     signals.forever().next();
     drop(server);
     Ok(())
 }
 
-pub fn keygen(args: &KeygenArgs, global: &Global) -> Outcome {
+pub fn keygen(args: &KeygenArgs, global: &Global) -> EngineResult {
     engine::keygen(&args.file)?;
     let file = args.file.display().to_string();
     output::line(&if global.json {
         json!({"schema": output::SCHEMA, "file": file}).to_string()
     } else {
-        format!(
-            "{file} made; the other server has to have the same file, and nobody else: mode 0600"
-        )
+        format!("{file} created; copy it to the other server and keep it secret (mode 0600)")
     });
     Ok(())
 }

@@ -1,34 +1,36 @@
-//! What is asked of a replica: `sync`, which `sync(2)` cannot do on a FUSE mount; `resync`, now instead of when it is due, and what it
-//! would take.
-//! At last `release` makes it a plain directory again.
+//! Commands that act on a replica: `sync` flushes it, which `sync(2)` cannot do on a FUSE mount;
+//! `resync` starts a resync immediately or estimates its cost; `release` turns it back into a plain
+//! directory.
 
 use super::declines::Declines;
-use crate::args::{Global, Gone, ReleaseArgs, ResyncArgs, SyncArgs};
+use crate::args::{Global, ReleaseArgs, ReleaseLoss, ResyncArgs, SyncArgs};
 use crate::engine::Request;
-use crate::engine::api::{Confirmed, Status, Synced};
+use crate::engine::api::{Confirmed, Status, SyncResponse};
 use crate::replica::Replica;
 use crate::{engine, node, output, render};
 use cluster::api::status::ModuleStatus;
 use cluster::module::unit_guard::DropIns;
+use fsrepl::node::conflict_commands;
 use fsrepl::node::estimate::Estimate;
-use fsrepl::node::keeping;
-use fsrepl::node::offline::Offline;
-use fsrepl::node::options::Outcome;
-use fsrepl::node::registry::{Record, Registry};
-use fsrepl::report::{Data, Failure, FailureKind, State};
+use fsrepl::node::offline::OfflineReplica;
+use fsrepl::node::options::EngineResult;
+use fsrepl::node::registry::{Registry, ReplicaRecord};
+use fsrepl::report::{DataState, Failure, FailureKind, State};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use std::io::IsTerminal;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-pub fn sync(args: &SyncArgs, global: &Global) -> Outcome {
+pub fn sync(args: &SyncArgs, global: &Global) -> EngineResult {
     let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
     let start = Instant::now();
-    let Synced { mut nodes, .. } = replica.ask(Request::Sync {}, args.timeout, global)?;
+    let SyncResponse { mut nodes, .. } =
+        replica.send_request(Request::Sync {}, args.timeout, global)?;
     for sibling in replica.siblings(global)? {
         let timeout = args.timeout.saturating_sub(start.elapsed());
-        let synced: Synced = sibling.ask(Request::Sync {}, timeout.max(LOOK_EVERY), global)?;
+        let synced: SyncResponse =
+            sibling.send_request(Request::Sync {}, timeout.max(POLL_INTERVAL), global)?;
         nodes = nodes.min(synced.nodes);
     }
     if global.json {
@@ -48,14 +50,15 @@ pub fn sync(args: &SyncArgs, global: &Global) -> Outcome {
     Ok(())
 }
 
-const ANSWER: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub fn resync(args: &ResyncArgs, global: &Global) -> Outcome {
+pub fn resync(args: &ResyncArgs, global: &Global) -> EngineResult {
     let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
     let name = replica.name();
     if args.estimate || args.dry_run {
-        let estimate: Estimate = replica.ask(Request::Estimate {}, ANSWER, global)?;
+        let estimate: Estimate =
+            replica.send_request(Request::Estimate {}, RESPONSE_TIMEOUT, global)?;
         if global.json {
             let mut value = json!(estimate);
             value["name"] = name.into();
@@ -70,10 +73,14 @@ pub fn resync(args: &ResyncArgs, global: &Global) -> Outcome {
     if args.full {
         conflict_copies = super::verify::full_resync(&replica, args, global)?;
     } else {
-        replica.ask::<Confirmed>(Request::Resync { full: false }, ANSWER, global)?;
+        replica.send_request::<Confirmed>(
+            Request::Resync { full: false },
+            RESPONSE_TIMEOUT,
+            global,
+        )?;
     }
     if !args.no_wait {
-        until_in_sync(&replica, args, global, start)?;
+        wait_until_in_sync(&replica, args, global, start)?;
     }
     if global.json {
         let seconds = start.elapsed().as_secs_f64();
@@ -85,17 +92,22 @@ pub fn resync(args: &ResyncArgs, global: &Global) -> Outcome {
     Ok(())
 }
 
-/// Until the pair is a mirror again. The engine answers `resync` before the old session ends, so the first look
-/// waits for the new one to have begun.
-fn until_in_sync(replica: &Replica, args: &ResyncArgs, global: &Global, start: Instant) -> Outcome {
-    let bar = std::io::stderr().is_terminal().then(bar);
-    // A full resync has already been followed to its end.
-    let mut began = args.full;
+/// Waits until the pair is in sync again. The engine responds to `resync` before the old session
+/// ends, so `PRIM` counts only after another state has been seen or 2 s have passed.
+fn wait_until_in_sync(
+    replica: &Replica,
+    args: &ResyncArgs,
+    global: &Global,
+    start: Instant,
+) -> EngineResult {
+    let bar = std::io::stderr().is_terminal().then(new_progress_bar);
+    // A full resync has already been awaited to its end.
+    let mut has_started = args.full;
     let mut declines = Declines::default();
     loop {
-        let status: Status = replica.ask(Request::Status {}, ANSWER, global)?;
-        began |= status.state != State::Prim || start.elapsed() > Duration::from_secs(2);
-        if began && status.state == State::Prim {
+        let status: Status = replica.send_request(Request::Status {}, RESPONSE_TIMEOUT, global)?;
+        has_started |= status.state != State::Prim || start.elapsed() > Duration::from_secs(2);
+        if has_started && status.state == State::Prim {
             if let Some(bar) = &bar {
                 bar.finish_and_clear();
             }
@@ -103,22 +115,22 @@ fn until_in_sync(replica: &Replica, args: &ResyncArgs, global: &Global, start: I
         }
         declines.check(replica.name(), &status)?;
         if let Some(bar) = &bar {
-            show(bar, &status);
+            update_progress_bar(bar, &status);
         }
         if start.elapsed() > args.timeout {
-            let what = format!("{} is not in sync yet", replica.name());
+            let summary = format!("{} is not in sync yet", replica.name());
             return Err(Failure::new(
                 FailureKind::TimedOut,
-                what,
+                summary,
                 status.reason,
-                "look again with `understudy status`",
+                "check its progress with `understudy status`",
             ));
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn bar() -> ProgressBar {
+fn new_progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:30} {msg}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     ProgressBar::new(0)
@@ -126,90 +138,98 @@ fn bar() -> ProgressBar {
         .with_message("connecting")
 }
 
-/// Bytes are what takes the time; where there are none, objects.
-fn show(bar: &ProgressBar, status: &Status) {
+/// Updates the progress bar. Progress is measured in bytes, which dominate the duration, or in
+/// files if there are no bytes to transfer.
+fn update_progress_bar(bar: &ProgressBar, status: &Status) {
     let Some(resync) = &status.resync else {
         return bar.set_message(status.reason.clone());
     };
-    let (all, done) = if resync.bytes_total > 0 {
+    let (total, done) = if resync.bytes_total > 0 {
         (resync.bytes_total, resync.bytes_done)
     } else {
         (resync.files_total, resync.files_done)
     };
-    bar.set_length(all);
-    bar.set_position(done.min(all));
-    bar.set_message(render::progress(resync));
+    bar.set_length(total);
+    bar.set_position(done.min(total));
+    bar.set_message(render::resync_progress(resync));
 }
 
-// `understudy release`: replicated directories of this node become plain ones again. The package calls it before it goes, so
-// whatever could be missed later is refused here, in words.
+// `understudy release` turns the replicated directories of this node back into plain ones. The
+// package runs it before removal, so it refuses, with an explanation, whenever data could be lost.
 
-/// Ends the names of what the daemon notes of a running application.
-const APPLICATION: &str = ".app.json";
+/// The suffix of the files in which the daemon records a running application.
+const APPLICATION_RECORD_SUFFIX: &str = ".app.json";
 
-pub fn release(args: &ReleaseArgs, global: &Global) -> Outcome {
-    // Of a module with several directories each has a name of its own behind a colon.
-    let is = |name: &str, word: &str| name == word || name.split(':').next() == Some(word);
-    let meant = |name: &str| args.names.is_empty() || args.names.iter().any(|word| is(name, word));
-    let watched = refuse_running(&meant, global)?;
-    let records: Vec<Record> = Registry::new(&global.state)
-        .all()?
+pub fn release(args: &ReleaseArgs, global: &Global) -> EngineResult {
+    // In a module with several directories, each replica is named `MODULE:DIRECTORY`.
+    let name_matches =
+        |name: &str, argument: &str| name == argument || name.split(':').next() == Some(argument);
+    let is_selected = |name: &str| {
+        args.names.is_empty()
+            || args
+                .names
+                .iter()
+                .any(|argument| name_matches(name, argument))
+    };
+    let managed_module = ensure_not_running(&is_selected, global)?;
+    let records: Vec<ReplicaRecord> = Registry::new(&global.state)
+        .list()?
         .into_iter()
-        .filter(|record| meant(&record.name))
+        .filter(|record| is_selected(&record.name))
         .collect();
-    if let Some(word) = args
-        .names
-        .iter()
-        .find(|word| !records.iter().any(|record| is(&record.name, word)))
-    {
-        let cure = "`understudy release --dry-run` lists what there is";
+    if let Some(argument) = args.names.iter().find(|argument| {
+        !records
+            .iter()
+            .any(|record| name_matches(&record.name, argument))
+    }) {
+        let hint = "run `understudy release --dry-run` to list the replicas";
         return Err(Failure::new(
             FailureKind::Usage,
-            format!("cannot release {word}"),
+            format!("cannot release {argument}"),
             "this node has no replica of that name",
-            cure,
+            hint,
         ));
     }
     if args.dry_run {
         records.iter().for_each(|record| {
-            tell_released(
+            print_released(
                 "dry_run",
-                "would be a plain directory again",
+                "would become a plain directory again",
                 record,
                 global,
             )
         });
         return Ok(());
     }
-    if let Some(name) = watched.filter(|_| !records.is_empty()) {
-        let why = format!("the daemon of this node still looks after {name}");
-        let cure = "`systemctl stop understudy` first; for one module of several, remove its folder and say `understudy reload`";
+    if let Some(name) = managed_module.filter(|_| !records.is_empty()) {
+        let reason = format!("the daemon on this node still manages {name}");
+        let hint = "run `systemctl stop understudy` first; to release only one module, remove its configuration directory and run `understudy reload`";
         return Err(Failure::new(
             FailureKind::Refused,
-            "cannot release anything",
-            why,
-            cure,
+            "cannot release the directories",
+            reason,
+            hint,
         ));
     }
-    // All are looked at before the first one is changed.
+    // Validate every replica before changing any.
     let opened = records
         .iter()
-        .map(|record| open(record, args, global))
+        .map(|record| open_checked(record, args, global))
         .collect::<Result<Vec<_>, _>>()?;
     for (record, offline) in records.iter().zip(opened) {
-        let older = data(&offline) == Some(Data::Outdated);
+        let is_outdated = data_state(&offline) == Some(DataState::Outdated);
         offline.release(&global.state)?;
-        let words = if older {
+        let message = if is_outdated {
             "is a plain directory again; its data is older than the other node's"
         } else {
             "is a plain directory again"
         };
-        tell_released("released", words, record, global);
+        print_released("released", message, record, global);
     }
     let Some(drop_ins) = DropIns::of_node(&global.config, &global.state, &global.run) else {
         return Ok(());
     };
-    drop_ins.remove(meant).map_err(|err| {
+    drop_ins.remove(is_selected).map_err(|err| {
         Failure::new(
             FailureKind::Failed,
             "failed to remove the systemd drop-ins of the released modules",
@@ -219,40 +239,45 @@ pub fn release(args: &ReleaseArgs, global: &Global) -> Outcome {
     })
 }
 
-/// Gives a module that is meant and that a daemon knows, though it is stopped.
-fn refuse_running(
-    meant: &dyn Fn(&str) -> bool,
+/// Fails if a selected module or engine is running on this node. Otherwise returns the name of a
+/// selected module that is stopped but still managed by the daemon, if there is one.
+fn ensure_not_running(
+    is_selected: &dyn Fn(&str) -> bool,
     global: &Global,
 ) -> Result<Option<String>, Failure> {
-    let refuse = |name: &str, cure: String| {
+    let refuse = |name: &str, hint: String| {
         Err(Failure::new(
             FailureKind::Refused,
-            "cannot leave this node's directories",
-            format!("{name} runs here"),
-            cure,
+            "cannot release this node's directories",
+            format!("{name} is running on this node"),
+            hint,
         ))
     };
-    let mut watched = None;
+    let mut managed_module = None;
     let mut running = engine::list(&global.run)?;
     match node::status(global, None) {
         Ok(cluster) => {
-            let here = |module: &ModuleStatus| {
+            let is_running_here = |module: &ModuleStatus| {
                 module
-                    .on(&cluster.node)
-                    .is_some_and(|on| on.state != "STOP")
+                    .on_node(&cluster.node)
+                    .is_some_and(|node_status| node_status.state != "STOP")
             };
-            for module in cluster.modules.iter().filter(|module| meant(&module.name)) {
-                if here(module) {
+            for module in cluster
+                .modules
+                .iter()
+                .filter(|module| is_selected(&module.name))
+            {
+                if is_running_here(module) {
                     let (name, node) = (&module.name, &cluster.node);
-                    let cure = format!(
-                        "`understudy stop {name} --node {node}`: the other node takes over if it can; or `understudy stop {name}`, everywhere"
+                    let hint = format!(
+                        "run `understudy stop {name} --node {node}` (the other node takes over if it can), or `understudy stop {name}` to stop it on all nodes"
                     );
-                    return refuse(name, cure);
+                    return refuse(name, hint);
                 }
-                watched = Some(module.name.clone());
+                managed_module = Some(module.name.clone());
             }
         }
-        Err(failure) if node::is_away(&failure) => {
+        Err(failure) if node::is_daemon_down(&failure) => {
             let files = std::fs::read_dir(&global.run)
                 .into_iter()
                 .flatten()
@@ -261,73 +286,81 @@ fn refuse_running(
                 Some(
                     file.file_name()
                         .to_str()?
-                        .strip_suffix(APPLICATION)?
+                        .strip_suffix(APPLICATION_RECORD_SUFFIX)?
                         .to_owned(),
                 )
             }));
         }
         Err(failure) => return Err(failure),
     }
-    match running.iter().find(|name| meant(name)) {
-        None => Ok(watched),
+    match running.iter().find(|name| is_selected(name)) {
+        None => Ok(managed_module),
         Some(name) => {
-            let cure = "`systemctl start understudy`, then `understudy stop`; or end its `understudy mount` or `receive`";
-            refuse(name.split(':').next().unwrap_or(name), cure.into())
+            let hint = "run `systemctl start understudy` and then `understudy stop`, or terminate its `understudy mount` or `receive` process";
+            refuse(name.split(':').next().unwrap_or(name), hint.into())
         }
     }
 }
 
-fn open(record: &Record, args: &ReleaseArgs, global: &Global) -> Result<Offline, Failure> {
+fn open_checked(
+    record: &ReplicaRecord,
+    args: &ReleaseArgs,
+    global: &Global,
+) -> Result<OfflineReplica, Failure> {
     let dir = Path::new(&record.dir);
     let offline =
-        Offline::open_for_release(dir, &global.state).map_err(|failure| match dir.exists() {
-            true => failure,
-            false => {
-                let file = Registry::new(&global.state).path(dir);
-                let cure = format!(
-                    "mount the disk it is on, or remove {} if it was deleted on purpose",
-                    file.display()
-                );
-                Failure { cure, ..failure }
+        OfflineReplica::open_for_release(dir, &global.state).map_err(|failure| {
+            match dir.exists() {
+                true => failure,
+                false => {
+                    let file = Registry::new(&global.state).path(dir);
+                    let hint = format!(
+                        "mount its disk, or remove {} if the directory was deleted on purpose",
+                        file.display()
+                    );
+                    Failure { hint, ..failure }
+                }
             }
         })?;
-    let refused = |why: &str, word: &str| {
-        // Without its names the command would take that from all modules.
-        let again = match args.names.as_slice() {
+    let refuse = |reason: &str, accept_value: &str| {
+        // Repeat the names in the hint: without them, `--accept` would apply to all modules.
+        let retry_command = match args.names.as_slice() {
             [] => "systemctl stop understudy; understudy release".to_owned(),
             names => format!("understudy release {}", names.join(" ")),
         };
-        let cure = format!("if that may be forgotten: `{again} --accept {word}`");
+        let hint = format!("to release it anyway, run `{retry_command} --accept {accept_value}`");
         Err(Failure::new(
             FailureKind::Refused,
-            format!("cannot make {} a plain directory again", record.dir),
-            why,
-            &cure,
+            format!("cannot release {}", record.dir),
+            reason,
+            &hint,
         ))
     };
-    if data(&offline) == Some(Data::Inconsistent) && !args.accept.contains(&Gone::Inconsistent) {
-        return refused(
-            "it is a copy that was never finished: files of different moments",
+    if data_state(&offline) == Some(DataState::Inconsistent)
+        && !args.accept.contains(&ReleaseLoss::Inconsistent)
+    {
+        return refuse(
+            "its resync never completed, so its files are from different points in time",
             "inconsistent",
         );
     }
-    if !args.accept.contains(&Gone::Kept) && keeping::has_any(dir)? {
-        return refused(
-            "data that gave way is kept in it, and would be lost: `understudy kept` shows it, and copies it out",
+    if !args.accept.contains(&ReleaseLoss::Kept) && conflict_commands::has_any(dir)? {
+        return refuse(
+            "it holds conflict copies that would be lost; `understudy kept` lists and exports them",
             "kept",
         );
     }
     Ok(offline)
 }
 
-fn data(offline: &Offline) -> Option<Data> {
+fn data_state(offline: &OfflineReplica) -> Option<DataState> {
     offline.identity().map(|identity| identity.data())
 }
 
-fn tell_released(event: &str, words: &str, record: &Record, global: &Global) {
+fn print_released(event: &str, message: &str, record: &ReplicaRecord, global: &Global) {
     output::line(&if global.json {
         json!({ "schema": output::SCHEMA, "event": event, "name": record.name, "directory": record.dir }).to_string()
     } else {
-        output::one_line(&format!("{} {words}", record.dir))
+        output::one_line(&format!("{} {message}", record.dir))
     });
 }

@@ -1,15 +1,17 @@
-//! How a cluster comes to be: `init` writes a first configuration, with a comment for everything that may be wanted later; `invite` lets
-//! another machine join, with a code that goes from person to person; `join` makes this machine a node, or the witness.
-//! Later `node` replaces a server, and `shutdown` stops one.
+//! Commands that set up and maintain a cluster.
+//!
+//! `init` writes the initial configuration, with comments on the optional settings. `invite` prints
+//! a code that the operator passes to another machine, where `join` uses it to become a node or the
+//! witness. `node` replaces a server, and `shutdown` stops all modules on one.
 
 use crate::args::{
     ConsoleArgs, Global, InitArgs, InviteArgs, JoinArgs, NewNode, NodeArgs, NodeCommand,
     NodeReplaceArgs, ShutdownArgs,
 };
 use crate::{engine, node, output};
-use cluster::api::console::Started;
+use cluster::api::console::SetupComplete;
 use cluster::api::setup::{NewCluster, Step};
-use cluster::api::{ConsoleLink, Replaced, Request, Stopped};
+use cluster::api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
 use cluster::config::edit::cluster_template;
 use cluster::config::load::{CLUSTER_FILE, load_cluster_file};
 use cluster::daemon::http::console::setup;
@@ -17,7 +19,7 @@ use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
 use cluster::invite::{self, InvitedAs};
 use cluster::module::systemd::Systemd;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs;
@@ -26,14 +28,15 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 
-/// An address that nobody has: the way there begins at the address that this machine is known by.
-const FAR: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-/// What the template names.
+/// An unassigned address (TEST-NET-1). The source address of the route to it is this machine's
+/// default address.
+const ROUTE_PROBE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+/// The name of the key file in the configuration template.
 const KEY_FILE: &str = "cluster.key";
 
-pub fn init(args: &InitArgs, global: &Global) -> Outcome {
+pub fn init(args: &InitArgs, global: &Global) -> EngineResult {
     let nodes = if args.node.is_empty() {
-        vec![this_machine(&args.address)?]
+        vec![local_node(&args.address)?]
     } else {
         args.node.clone()
     };
@@ -44,52 +47,54 @@ pub fn init(args: &InitArgs, global: &Global) -> Outcome {
         output::text(&text);
         return Ok(());
     }
-    let (file, key, made) = found(&text, global)?;
-    tell_made(&file, &key, made, &nodes, global);
+    let (file, key, key_created) = create_cluster_files(&text, global)?;
+    print_created(&file, &key, key_created, &nodes, global);
     Ok(())
 }
 
-/// The cluster's file, that of its key, and whether the key is a new one.
-fn found(text: &str, global: &Global) -> Result<(PathBuf, PathBuf, bool), Failure> {
+/// Writes the cluster configuration and creates its key if there is none. Returns the paths of both
+/// files and whether the key was created.
+fn create_cluster_files(text: &str, global: &Global) -> Result<(PathBuf, PathBuf, bool), Failure> {
     let file = global.config.join(CLUSTER_FILE);
-    fs::create_dir_all(&global.config).map_err(|why| cannot(&file, &why))?;
+    fs::create_dir_all(&global.config).map_err(|err| create_error(&file, &err))?;
     if file.exists() {
-        return Err(cannot(&file, &io::ErrorKind::AlreadyExists.into()));
+        return Err(create_error(&file, &io::ErrorKind::AlreadyExists.into()));
     }
-    write(&file, text, global)?;
+    write_validated(&file, text, global)?;
     let key = global.config.join(KEY_FILE);
-    let made = !key.exists();
-    if made {
+    let key_created = !key.exists();
+    if key_created {
         engine::keygen(&key)?;
     }
-    Ok((file, key, made))
+    Ok((file, key, key_created))
 }
 
-/// Called as the machine is, at the addresses that were named or the one that it reaches others from.
-fn this_machine(addresses: &[IpAddr]) -> Result<NewNode, Failure> {
-    let name = invite::this_machine(1);
+/// Describes this machine as a node, named after its host name. If `addresses` is empty, the source
+/// address of the default route is used.
+fn local_node(addresses: &[IpAddr]) -> Result<NewNode, Failure> {
+    let name = invite::local_node_name(1);
     if !addresses.is_empty() {
         return Ok(NewNode {
             name,
             addresses: addresses.to_vec(),
         });
     }
-    let found = invite::address_towards(FAR).map_err(|why| {
-        let cure = "name this machine's address with --address";
+    let detected = invite::address_towards(ROUTE_PROBE_ADDRESS).map_err(|err| {
+        let hint = "specify this machine's address with --address";
         Failure::new(
             FailureKind::Usage,
-            "cannot make a configuration",
-            format!("no address is named, and none can be found ({why})"),
-            cure,
+            "cannot create the configuration",
+            format!("no address was specified, and none could be detected ({err})"),
+            hint,
         )
     })?;
     Ok(NewNode {
         name,
-        addresses: vec![found],
+        addresses: vec![detected],
     })
 }
 
-fn listed(addresses: &[IpAddr]) -> String {
+fn format_addresses(addresses: &[IpAddr]) -> String {
     addresses
         .iter()
         .map(ToString::to_string)
@@ -97,84 +102,87 @@ fn listed(addresses: &[IpAddr]) -> String {
         .join(" and ")
 }
 
-fn cannot(file: &Path, why: &io::Error) -> Failure {
-    let (why, cure) = match why.kind() {
+fn create_error(file: &Path, err: &io::Error) -> Failure {
+    let (err, hint) = match err.kind() {
         io::ErrorKind::AlreadyExists => (
-            "it is there already".to_owned(),
+            "it already exists".to_owned(),
             "edit it, or move it away first",
         ),
         _ => (
-            why.to_string(),
-            "see that the directory can be written, or name it with --config",
+            err.to_string(),
+            "make sure that the directory is writable, or choose another with --config",
         ),
     };
     Failure::new(
         FailureKind::Failed,
-        format!("cannot make {}", file.display()),
-        why,
-        cure,
+        format!("cannot create {}", file.display()),
+        err,
+        hint,
     )
 }
 
-/// Under its name only when it is sound, and never over another one.
-fn write(file: &Path, text: &str, global: &Global) -> Outcome {
-    let mut new = tempfile::Builder::new()
+/// Writes the configuration to a temporary file, validates it, and renames it into place. Never
+/// overwrites an existing file.
+fn write_validated(file: &Path, text: &str, global: &Global) -> EngineResult {
+    let mut temp_file = tempfile::Builder::new()
         .prefix(".cluster-")
         .suffix(".toml")
         .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))
         .tempfile_in(&global.config)
-        .map_err(|why| cannot(file, &why))?;
-    new.write_all(text.as_bytes())
-        .and_then(|()| new.as_file().sync_all())
-        .map_err(|why| cannot(file, &why))?;
-    if let Err(problems) = load_cluster_file(new.path()) {
+        .map_err(|err| create_error(file, &err))?;
+    temp_file
+        .write_all(text.as_bytes())
+        .and_then(|()| temp_file.as_file().sync_all())
+        .map_err(|err| create_error(file, &err))?;
+    if let Err(problems) = load_cluster_file(temp_file.path()) {
         let first = problems.first().map(|problem| {
             format!(
                 "{}: found {}, expected {}",
                 problem.key, problem.found, problem.expected
             )
         });
-        let cure = "correct --name and --node; nothing was written";
+        let hint = "correct --name and --node; nothing was written";
         return Err(Failure::new(
             FailureKind::Usage,
-            "cannot make a configuration of that",
+            "cannot create a valid configuration from these arguments",
             first.unwrap_or_default(),
-            cure,
+            hint,
         ));
     }
-    new.persist_noclobber(file)
-        .map_err(|why| cannot(file, &why.error))?;
+    temp_file
+        .persist_noclobber(file)
+        .map_err(|err| create_error(file, &err.error))?;
     Ok(())
 }
 
-fn tell_made(file: &Path, key: &Path, made: bool, nodes: &[NewNode], global: &Global) {
+fn print_created(file: &Path, key: &Path, key_created: bool, nodes: &[NewNode], global: &Global) {
     let (file, key) = (file.display().to_string(), key.display().to_string());
     if global.json {
         return output::line(
-            &json!({ "schema": output::SCHEMA, "file": file, "key_file": key, "key_made": made })
+            &json!({ "schema": output::SCHEMA, "file": file, "key_file": key, "key_made": key_created })
                 .to_string(),
         );
     }
     let nodes: Vec<String> = nodes
         .iter()
-        .map(|node| format!("{} at {}", node.name, listed(&node.addresses)))
+        .map(|node| format!("{} at {}", node.name, format_addresses(&node.addresses)))
         .collect();
-    output::line(&format!("{file} made: {}", nodes.join(", ")));
-    output::line(&if made {
-        format!("{key} made")
+    output::line(&format!("{file} created: {}", nodes.join(", ")));
+    output::line(&if key_created {
+        format!("{key} created")
     } else {
-        format!("{key} was there, and is used")
+        format!("{key} already exists and is reused")
     });
-    output::line("next: `understudy invite`; it prints the command for the other machine");
+    output::line("next: run `understudy invite`, which prints the command for the other machine");
 }
 
-pub fn invite(args: &InviteArgs, global: &Global) -> Outcome {
+pub fn invite(args: &InviteArgs, global: &Global) -> EngineResult {
     let role = if args.witness {
         InvitedAs::Witness
     } else {
         InvitedAs::Node
     };
-    let daemon = node::running(global)?;
+    let daemon = node::running_node_name(global)?;
     let host = Host::open(
         &global.config,
         &global.run,
@@ -182,39 +190,39 @@ pub fn invite(args: &InviteArgs, global: &Global) -> Outcome {
         daemon.as_deref(),
         daemon.is_some(),
     )?;
-    let at = host.address_in_words();
-    let command = format!("understudy join {at} {}", host.code());
-    say(
+    let address = host.display_address();
+    let command = format!("understudy join {address} {}", host.code());
+    print_event(
         global,
         &json!({ "event": "invited", "command": command, "code": host.code().to_string() }),
         || {
             let machine = if args.witness {
-                "third machine, the witness"
+                "third machine (the witness)"
             } else {
                 "other machine"
             };
             format!(
-                "on the {machine}, as root:\n\n  {command}\n\nThe code is good for one machine and ten minutes. Waiting for it; Ctrl-C takes the invitation back."
+                "on the {machine}, run as root:\n\n  {command}\n\nThe code is valid for one machine and expires in ten minutes. Waiting for the machine to join; press Ctrl-C to cancel the invitation."
             )
         },
     );
-    let joined = host.wait(args.timeout, |news| {
-        let Some((event, from, text)) = news.trouble() else {
+    let joined = host.wait(args.timeout, |progress| {
+        let Some((event, from, text)) = progress.failed_attempt() else {
             return;
         };
-        say(
+        print_event(
             global,
             &json!({ "event": event, "from": from, "text": text }),
             || output::one_line(&text),
         );
     })?;
-    // The port is the daemon's again.
+    // Release the port for the daemon.
     drop(host);
-    let up = node::up(global);
-    let others =
+    let daemon_start = node::ensure_daemon_running(global);
+    let has_other_nodes =
         cluster::config::load_cluster(&global.config).is_ok_and(|cluster| cluster.nodes.len() > 1);
     let addresses: Vec<String> = joined.addresses.iter().map(ToString::to_string).collect();
-    say(
+    print_event(
         global,
         &json!({ "event": "joined", "name": joined.name, "addresses": addresses }),
         || {
@@ -222,14 +230,14 @@ pub fn invite(args: &InviteArgs, global: &Global) -> Outcome {
                 "{} has joined ({})\n{}",
                 joined.name,
                 addresses.join(", "),
-                next(args.witness, others, up.as_ref().ok())
+                next_step_hint(args.witness, has_other_nodes, daemon_start.as_ref().ok())
             )
         },
     );
-    up.map(drop)
+    daemon_start.map(drop)
 }
 
-fn say(global: &Global, event: &Value, text: impl Fn() -> String) {
+fn print_event(global: &Global, event: &Value, text: impl Fn() -> String) {
     if global.json {
         let mut event = event.clone();
         event["schema"] = output::SCHEMA.into();
@@ -239,26 +247,30 @@ fn say(global: &Global, event: &Value, text: impl Fn() -> String) {
     }
 }
 
-fn next(witness: bool, others: bool, up: Option<&node::Up>) -> String {
-    let daemon = if up == Some(&node::Up::ByHand) {
-        "next: start the daemon on both, `understudy daemon`; then "
+fn next_step_hint(
+    witness: bool,
+    has_other_nodes: bool,
+    daemon_start: Option<&node::DaemonStart>,
+) -> String {
+    let daemon = if daemon_start == Some(&node::DaemonStart::Manual) {
+        "next: start the daemon on both machines with `understudy daemon`; then "
     } else {
         "next: "
     };
-    if witness && others {
+    if witness && has_other_nodes {
         format!(
-            "{daemon}`understudy invite` for each other node: it has to join once more, with --replace, to get the witness' key"
+            "{daemon}run `understudy invite` for each other node, which must join again with --replace to receive the witness key"
         )
     } else if witness {
-        format!("{daemon}`understudy invite` for the second server")
+        format!("{daemon}run `understudy invite` for the second server")
     } else {
         format!(
-            "{daemon}a module, such as `understudy module create pg --from postgresql --set address=IP/LENGTH`"
+            "{daemon}create a module, for example `understudy module create pg --from postgresql --set address=IP/LENGTH`"
         )
     }
 }
 
-pub fn join(args: &JoinArgs, global: &Global) -> Outcome {
+pub fn join(args: &JoinArgs, global: &Global) -> EngineResult {
     let joined = guest::join(&JoinOptions {
         to: args.to,
         code: args.code.clone(),
@@ -267,11 +279,11 @@ pub fn join(args: &JoinArgs, global: &Global) -> Outcome {
         config: global.config.clone(),
         replace: args.replace,
     })?;
-    let (event, text, up) = match joined {
+    let (event, text, daemon_start) = match joined {
         Joined::Node { cluster, name } => {
-            let up = node::up(global);
-            let next = if matches!(up, Ok(node::Up::ByHand)) {
-                "\nnext: start the daemon, `understudy daemon`"
+            let daemon_start = node::ensure_daemon_running(global);
+            let next = if matches!(daemon_start, Ok(node::DaemonStart::Manual)) {
+                "\nnext: start the daemon with `understudy daemon`"
             } else {
                 ""
             };
@@ -282,7 +294,7 @@ pub fn join(args: &JoinArgs, global: &Global) -> Outcome {
             (
                 json!({ "schema": output::SCHEMA, "event": "joined", "role": "node", "cluster": cluster, "node": name }),
                 text,
-                up.map(drop),
+                daemon_start.map(drop),
             )
         }
         Joined::Witness {
@@ -298,7 +310,7 @@ pub fn join(args: &JoinArgs, global: &Global) -> Outcome {
             let next = if matches!(started, Ok(true)) {
                 String::new()
             } else {
-                format!("\nnext, and whenever the machine starts: {command}")
+                format!("\nnext: run this now and at every boot: {command}")
             };
             let text = format!("this machine is the witness of the cluster {cluster}{next}");
             (
@@ -309,203 +321,213 @@ pub fn join(args: &JoinArgs, global: &Global) -> Outcome {
         }
     };
     output::line(&if global.json { event.to_string() } else { text });
-    up
+    daemon_start
 }
 
-/// A link that lets one browser into the console.
-pub fn console(args: &ConsoleArgs, global: &Global) -> Outcome {
+/// Prints a single-use login link for the web console.
+pub fn console(args: &ConsoleArgs, global: &Global) -> EngineResult {
     match (
-        node::ask(global, &Request::Console {}, node::ANSWER),
+        node::call(global, &Request::Console {}, node::REQUEST_TIMEOUT),
         setup::next_step(&global.config),
     ) {
         (Err(failure), Some(Step::Server))
-            if node::is_away(&failure)
+            if node::is_daemon_down(&failure)
                 && global
                     .config
-                    .join(guest::WITNESS)
+                    .join(guest::WITNESS_KEYS_DIR)
                     .read_dir()
                     .is_ok_and(|mut keys| keys.next().is_some()) =>
         {
-            let cure = "say it on a server of the cluster; for a part in a further cluster, `understudy join` or `understudy init`";
+            let hint = "run this command on a node of the cluster; to add this machine to another cluster, use `understudy join` or `understudy init`";
             Err(Failure::new(
                 FailureKind::Refused,
-                "there is no console here",
-                "this machine is a witness",
-                cure,
+                "this machine has no console",
+                "it is a witness",
+                hint,
             ))
         }
-        (Err(failure), Some(step)) if node::is_away(&failure) => set_up(args, step, global),
-        (link, _) => link.map(|link| tell_link(&link, global)),
+        (Err(failure), Some(step)) if node::is_daemon_down(&failure) => {
+            serve_setup_page(args, step, global)
+        }
+        (link, _) => link.map(|link| print_link(&link, global)),
     }
 }
 
-fn tell_link(link: &ConsoleLink, global: &Global) {
+fn print_link(link: &ConsoleLink, global: &Global) {
     if global.json {
         return output::object(link);
     }
     output::line(&link.url);
     output::line(
-        "\nIt lets one browser in, within ten minutes. The browser warns, because it does not know this cluster yet. It is the right server if",
+        "\nThe link can be used once and expires in ten minutes. The browser shows a warning because it does not trust this cluster yet. Check that",
     );
     output::line(&format!(
         "the certificate's SHA-256 fingerprint is {}",
         link.fingerprint
     ));
     output::line(&match link.authority.as_str() {
-        "" => "This server is not set up yet: the page does that. Leave this command running; Ctrl-C ends the page.".to_owned(),
-        authority => format!("After an import of {authority} it knows all servers of the cluster."),
+        "" => "This server is not set up yet; open the link to set it up. Leave this command running: Ctrl-C stops the setup page.".to_owned(),
+        authority => format!("Import {authority} into the browser to trust all servers of the cluster."),
     });
 }
 
-fn set_up(args: &ConsoleArgs, step: Step, global: &Global) -> Outcome {
-    let address = this_machine(args.address.as_slice())?.addresses[0];
-    let places = global.clone();
-    let init = Box::new(move |new: NewCluster| {
-        found(
-            &cluster_template(&new.name, &[&new.node], &[new.addresses]),
-            &places,
+fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineResult {
+    let address = local_node(args.address.as_slice())?.addresses[0];
+    let global_options = global.clone();
+    let init = Box::new(move |new_cluster: NewCluster| {
+        create_cluster_files(
+            &cluster_template(
+                &new_cluster.name,
+                &[&new_cluster.node],
+                &[new_cluster.addresses],
+            ),
+            &global_options,
         )
         .map(drop)
     });
     let mut child: Option<Child> = None;
     let start = |joined| {
         let link = if let Some(Joined::Witness { listen, keys, .. }) = joined {
-            let words = [
+            let arguments = [
                 "witness",
                 "--listen",
                 &listen.to_string(),
                 "--keys",
                 &keys.to_string_lossy(),
             ];
-            child = node::start_anyhow(global, "understudy-witness.service", &words)?;
+            child = node::start_unit_or_child(global, "understudy-witness.service", &arguments)?;
             None
         } else {
-            child = node::start_anyhow(global, "understudy.service", &["daemon"])?;
+            child = node::start_unit_or_child(global, "understudy.service", &["daemon"])?;
             Some(
-                node::ask(global, &Request::Console {}, node::ANSWER)
-                    .inspect(|link| tell_link(link, global))?,
+                node::call(global, &Request::Console {}, node::REQUEST_TIMEOUT)
+                    .inspect(|link| print_link(link, global))?,
             )
         };
-        Ok(Started {
+        Ok(SetupComplete {
             schema: output::SCHEMA,
             link,
             at_boot: child.is_none(),
         })
     };
-    let Started { at_boot, .. } = setup::serve(
+    let SetupComplete { at_boot, .. } = setup::serve(
         (&global.config, &global.run),
         address,
         step,
-        |link| tell_link(link, global),
+        |link| print_link(link, global),
         init,
         start,
     )?;
-    let how = if at_boot {
-        "now and after each boot"
+    let duration = if at_boot {
+        "now and after every boot"
     } else {
-        "until Ctrl-C: systemd has not started it, and will not at the next boot"
+        "until you press Ctrl-C; it was not started by systemd and will not start at the next boot"
     };
-    say(
+    print_event(
         global,
         &json!({ "event": "started", "at_boot": at_boot }),
-        || format!("This server is set up. understudy runs {how}."),
+        || format!("This server is set up. understudy runs {duration}."),
     );
     match child.map(|mut child| child.wait().is_ok_and(|status| status.success())) {
         Some(false) => Err(Failure::new(
             FailureKind::Failed,
-            "understudy does not run here any more",
-            "see above",
+            "understudy is no longer running on this machine",
+            "see the messages above",
             "start it again",
         )),
         _ => Ok(()),
     }
 }
 
-// `understudy node`: servers of the cluster. `shutdown`: everything on this node stops in order, because the machine goes down. Others
-// take over, and what runs here runs again after the start.
+// `understudy node` manages the servers of the cluster. `shutdown` cleanly stops all modules on
+// this node before the machine goes down. Other nodes take over, and the modules start again on
+// this node after the next boot.
 
-pub fn node(args: &NodeArgs, global: &Global) -> Outcome {
+pub fn node(args: &NodeArgs, global: &Global) -> EngineResult {
     let NodeCommand::Replace(args) = &args.command;
     replace(args, global)
 }
 
-/// It is over when every node that can be reached has it on its disk: there is nothing to wait for.
-fn replace(args: &NodeReplaceArgs, global: &Global) -> Outcome {
-    let asked = Request::NodeReplace {
+/// Replaces a node. The daemon responds once every reachable node has recorded the replacement
+/// durably, so there is nothing further to wait for.
+fn replace(args: &NodeReplaceArgs, global: &Global) -> EngineResult {
+    let request = Request::NodeReplace {
         node: args.node.clone(),
         dry_run: args.pace.dry_run,
     };
-    let answer: Replaced = node::ask(global, &asked, args.pace.timeout)?;
+    let response: NodeReplaceResponse = node::call(global, &request, args.pace.timeout)?;
     if global.json {
-        output::object(&answer);
+        output::object(&response);
     } else {
-        words(&answer)
+        format_replace_response(&response)
             .iter()
             .for_each(|line| output::line(&output::one_line(line)));
     }
     Ok(())
 }
 
-fn words(answer: &Replaced) -> Vec<String> {
-    let name = &answer.node;
-    let first = match answer.dry_run {
+fn format_replace_response(response: &NodeReplaceResponse) -> Vec<String> {
+    let name = &response.node;
+    let first = match response.dry_run {
         true => format!(
-            "{name} would be replaced: its former server would be refused, the next one would get a first copy"
+            "{name} would be replaced: its old server would be rejected, and the new one would receive a full copy"
         ),
         false => format!(
-            "{name} is replaced: its former server is refused from now on, the next one gets a first copy"
+            "{name} is replaced: its old server is rejected from now on, and the new one will receive a full copy"
         ),
     };
     let mut lines = vec![first];
-    for one in &answer.nodes {
-        let what = if one.modules.is_empty() {
-            "no mirror with it".to_owned()
+    for result in &response.nodes {
+        let mirrors = if result.modules.is_empty() {
+            "no shared mirrors".to_owned()
         } else {
-            format!("mirrors {}", one.modules.join(", "))
+            format!("mirrors {}", result.modules.join(", "))
         };
-        lines.push(format!("  {}: {what}", one.node));
+        lines.push(format!("  {}: {mirrors}", result.node));
     }
-    if !answer.unreachable.is_empty() {
+    if !response.unreachable.is_empty() {
         lines.push(format!(
-            "  not reached: {}; when they are back, say `understudy config push`",
-            answer.unreachable.join(", ")
+            "  unreachable: {}; when they are back, run `understudy config push`",
+            response.unreachable.join(", ")
         ));
     }
-    if !answer.dry_run {
+    if !response.dry_run {
         lines
-            .push(format!("on the next server: install understudy, copy the configuration of this node to it, start the daemon as {name}"));
+            .push(format!("on the new server: install understudy, copy this node's configuration to it, and start the daemon as {name}"));
     }
     lines
 }
 
-pub fn shutdown(args: &ShutdownArgs, global: &Global) -> Outcome {
-    if args.with_system && !system_stops()? {
+pub fn shutdown(args: &ShutdownArgs, global: &Global) -> EngineResult {
+    if args.with_system && !is_system_shutting_down()? {
         return Ok(());
     }
     if args.dry_run {
-        return dry(global);
+        return shutdown_dry_run(global);
     }
-    let Stopped { stopped, .. } = node::ask(global, &Request::Shutdown {}, args.timeout)?;
+    let ShutdownResponse { stopped, .. } = node::call(global, &Request::Shutdown {}, args.timeout)?;
     output::line(&if global.json {
         json!({ "schema": output::SCHEMA, "event": "done", "verb": "shutdown", "stopped": stopped })
             .to_string()
     } else {
-        format!("{stopped} modules have stopped here; they start again with the machine")
+        format!(
+            "{stopped} modules have stopped on this node; they will start again at the next boot"
+        )
     });
     Ok(())
 }
 
-fn dry(global: &Global) -> Outcome {
+fn shutdown_dry_run(global: &Global) -> EngineResult {
     let cluster = node::status(global, None)?;
-    let runs = |module: &&cluster::api::status::ModuleStatus| {
+    let is_running_here = |module: &&cluster::api::status::ModuleStatus| {
         module
-            .on(&cluster.node)
-            .is_some_and(|on| on.state != "STOP")
+            .on_node(&cluster.node)
+            .is_some_and(|node_status| node_status.state != "STOP")
     };
     let names: Vec<&str> = cluster
         .modules
         .iter()
-        .filter(runs)
+        .filter(is_running_here)
         .map(|module| module.name.as_str())
         .collect();
     output::line(&if global.json {
@@ -524,47 +546,48 @@ fn dry(global: &Global) -> Outcome {
     Ok(())
 }
 
-/// systemd calls what stops a unit for a restart of the unit as well.
-fn system_stops() -> Result<bool, Failure> {
+/// Returns true if the system is shutting down. This must be checked because systemd also runs a
+/// unit's stop command when it only restarts the unit.
+fn is_system_shutting_down() -> Result<bool, Failure> {
     let systemd = Systemd::detect().ok_or_else(|| {
-        let what = "cannot ask systemd whether the system is stopping";
+        let summary = "cannot determine whether the system is shutting down";
         Failure::new(
             FailureKind::Failed,
-            what,
-            "it does not run here",
-            "leave --with-system away",
+            summary,
+            "systemd is not running",
+            "omit --with-system",
         )
     })?;
-    Ok(systemd.goes_down())
+    Ok(systemd.is_shutting_down())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::api::ReplacedOn;
+    use cluster::api::NodeReplaceResult;
 
     #[test]
-    fn what_happened_and_what_to_do_next() {
-        let on = |node: &str, modules: &[&str]| ReplacedOn {
+    fn replace_output_lists_results_and_next_steps() {
+        let node_result = |node: &str, modules: &[&str]| NodeReplaceResult {
             node: node.into(),
             modules: modules.iter().map(ToString::to_string).collect(),
         };
-        let nodes = vec![on("a", &["db", "web"]), on("c", &[])];
-        let answer = Replaced {
+        let nodes = vec![node_result("a", &["db", "web"]), node_result("c", &[])];
+        let response = NodeReplaceResponse {
             node: "b".into(),
             nodes,
             unreachable: vec!["d".into()],
-            ..Replaced::default()
+            ..NodeReplaceResponse::default()
         };
-        let told = words(&answer);
-        assert_eq!(told.len(), 5);
-        assert_eq!(told[1], "  a: mirrors db, web");
-        assert_eq!(told[2], "  c: no mirror with it");
-        assert!(told[3].contains("not reached: d; "));
+        let lines = format_replace_response(&response);
+        assert_eq!(lines.len(), 5);
+        assert_eq!(lines[1], "  a: mirrors db, web");
+        assert_eq!(lines[2], "  c: no shared mirrors");
+        assert!(lines[3].contains("unreachable: d; "));
         assert!(
-            words(&Replaced {
+            format_replace_response(&NodeReplaceResponse {
                 dry_run: true,
-                ..answer
+                ..response
             })[0]
                 .contains("would be replaced")
         );

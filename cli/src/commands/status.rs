@@ -1,12 +1,12 @@
-//! `understudy status`: what the daemon knows of all nodes, and the engines of this node that no daemon started. `farm`: which server a
-//! client's connections go to.
+//! `understudy status` shows the daemon's view of all nodes, plus any local engines that no daemon
+//! started. `understudy farm` shows the server to which a client's connections go.
 
 use crate::args::{FarmArgs, FarmCommand, Global, StatusArgs};
 use crate::model::ClusterStatus;
 use crate::{engine, node, output, render, replica, stream};
-use cluster::api::{Owners, Request, Whose};
-use cluster::verdict::{self, Verdict};
-use fsrepl::node::options::Outcome;
+use cluster::api::{ClientAssignment, ClientOwners, Request};
+use cluster::health::{self, HealthSummary};
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind, State};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -14,125 +14,128 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// An engine answers from memory; one that does not is stuck, and says so sooner than the operator gives up.
-const ANSWER: Duration = Duration::from_secs(5);
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(1);
-/// Clears the screen and goes to its top.
+/// The timeout for an engine's status. An engine responds from memory, so one that takes longer is
+/// stuck.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The polling interval of `--watch`.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The escape sequence that clears the screen and moves the cursor to the top.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-pub fn status(args: &StatusArgs, global: &Global) -> Outcome {
+pub fn status(args: &StatusArgs, global: &Global) -> EngineResult {
     if args.check {
         return check(args.name.as_deref(), global);
     }
     if args.watch {
         return watch(args.name.as_deref(), global);
     }
-    let status = Status::look(args.name.as_deref(), global)?;
+    let status = Status::collect(args.name.as_deref(), global)?;
     if global.json {
         output::line(&status.json().to_string());
     } else {
         output::text(&status.text(stream::colours(&std::io::stdout())));
     }
-    // Modules without their daemon are not as they should be, however well they serve.
-    match status.away {
-        Some(failure) if !status.unwatched.is_empty() => Err(failure),
+    // A module without its daemon is an error, even if it is serving.
+    match status.daemon_error {
+        Some(failure) if !status.unsupervised.is_empty() => Err(failure),
         _ => Ok(()),
     }
 }
 
-/// An engine, or why it does not answer.
+/// An engine's status, or the reason why it did not respond.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
-enum EngineAnswer {
-    Known(Box<engine::api::Status>),
-    Silent { name: String, error: String },
+enum EngineReport {
+    Responded(Box<engine::api::Status>),
+    Unreachable { name: String, error: String },
 }
 
-impl EngineAnswer {
-    fn known(&self) -> Option<&engine::api::Status> {
+impl EngineReport {
+    fn status(&self) -> Option<&engine::api::Status> {
         match self {
-            EngineAnswer::Known(status) => Some(status),
-            EngineAnswer::Silent { .. } => None,
+            EngineReport::Responded(status) => Some(status),
+            EngineReport::Unreachable { .. } => None,
         }
     }
 
     fn text(&self, now: SystemTime) -> String {
         match self {
-            EngineAnswer::Known(status) => render::replica(status, now),
-            EngineAnswer::Silent { name, error } => render::silent(name, error),
+            EngineReport::Responded(status) => render::replica(status, now),
+            EngineReport::Unreachable { name, error } => render::unreachable_replica(name, error),
         }
     }
 }
 
-/// Of the daemon if one runs, and of engines that are none of its modules'.
+/// The status of the daemon, if one is running, and of the engines that it does not manage.
 struct Status {
     daemon: Option<ClusterStatus>,
-    replicas: Vec<EngineAnswer>,
-    /// Why there is no daemon, and its modules that go on without it.
-    away: Option<Failure>,
-    unwatched: Vec<Verdict>,
+    replicas: Vec<EngineReport>,
+    /// The reason why the daemon is unreachable. `unsupervised` lists the modules that keep running
+    /// without it.
+    daemon_error: Option<Failure>,
+    unsupervised: Vec<HealthSummary>,
 }
 
 impl Status {
-    fn look(name: Option<&str>, global: &Global) -> Result<Status, Failure> {
+    fn collect(name: Option<&str>, global: &Global) -> Result<Status, Failure> {
         let cluster = match node::status(global, None) {
             Ok(status) => status,
-            Err(failure) if node::is_away(&failure) => {
-                let replicas = engines(name, global)?;
-                let unwatched = unwatched(&replicas, global);
+            Err(failure) if node::is_daemon_down(&failure) => {
+                let replicas = query_engines(name, global)?;
+                let unsupervised = unsupervised_modules(&replicas, global);
                 return Ok(Status {
                     daemon: None,
                     replicas,
-                    away: Some(failure),
-                    unwatched,
+                    daemon_error: Some(failure),
+                    unsupervised,
                 });
             }
             Err(failure) => return Err(failure),
         };
-        let known = |daemon, replicas| Status {
+        let fetched = |daemon, replicas| Status {
             daemon,
             replicas,
-            away: None,
-            unwatched: Vec::new(),
+            daemon_error: None,
+            unsupervised: Vec::new(),
         };
         let running: Vec<String> = engine::list(&global.run)?
             .into_iter()
-            .filter(|running| !cluster.owns(running))
+            .filter(|running| !cluster.manages_engine(running))
             .collect();
         match name {
             None => {
                 let replicas = if running.is_empty() {
                     Vec::new()
                 } else {
-                    all(&global.run, &running)?
+                    query_all(&global.run, &running)?
                 };
-                Ok(known(Some(cluster), replicas))
+                Ok(fetched(Some(cluster), replicas))
             }
             Some(name) if cluster.module(name).is_some() => {
                 let one = node::status(global, Some(name))?;
-                Ok(known(Some(one), Vec::new()))
+                Ok(fetched(Some(one), Vec::new()))
             }
-            Some(word) => {
-                let name = replica::running(word, &running);
+            Some(argument) => {
+                let name = replica::resolve_running(argument, &running);
                 if running.contains(&name) {
-                    return Ok(known(None, vec![look(&global.run, &name)?]));
+                    return Ok(fetched(None, vec![query_engine(&global.run, &name)?]));
                 }
-                Err(node::module(global, word)
+                Err(node::module(global, argument)
                     .err()
-                    .unwrap_or_else(|| nothing(&global.run)))
+                    .unwrap_or_else(|| nothing_running(&global.run)))
             }
         }
     }
 
-    /// The daemon's answer is the contract's form; without one the replicas are what there is.
+    /// Returns the daemon's status in its documented form, or only the replicas if there is no
+    /// daemon.
     fn json(&self) -> Value {
         match &self.daemon {
-            None if self.unwatched.is_empty() => {
+            None if self.unsupervised.is_empty() => {
                 json!({ "schema": output::SCHEMA, "modules": self.replicas })
             }
             None => {
-                json!({ "schema": output::SCHEMA, "modules": self.replicas, "verdicts": self.unwatched })
+                json!({ "schema": output::SCHEMA, "modules": self.replicas, "verdicts": self.unsupervised })
             }
             Some(cluster) => {
                 let mut value = json!(cluster);
@@ -154,100 +157,104 @@ impl Status {
         if let Some(cluster) = &self.daemon {
             blocks.insert(0, render::cluster::cluster(cluster, now, colours));
         }
-        if !self.unwatched.is_empty() {
-            let told = self
-                .unwatched
+        if !self.unsupervised.is_empty() {
+            let rendered = self
+                .unsupervised
                 .iter()
-                .flat_map(render::cluster::told)
+                .flat_map(render::cluster::summary_lines)
                 .map(|line| line.trim_start().to_owned() + "\n");
-            blocks.insert(0, told.collect());
+            blocks.insert(0, rendered.collect());
         }
         blocks.join("\n")
     }
 }
 
-/// Modules of the daemon that is gone, among what runs.
-fn unwatched(replicas: &[EngineAnswer], global: &Global) -> Vec<Verdict> {
-    let ours = replicas
+/// Returns the health of the running replicas that belong to the stopped daemon.
+fn unsupervised_modules(replicas: &[EngineReport], global: &Global) -> Vec<HealthSummary> {
+    let managed = replicas
         .iter()
-        .filter_map(EngineAnswer::known)
-        .filter(|replica| cluster::engine::is_of_a_module(&global.run, &replica.name));
+        .filter_map(EngineReport::status)
+        .filter(|replica| cluster::engine::is_daemon_managed(&global.run, &replica.name));
     let serves =
         |replica: &engine::api::Status| matches!(replica.state, State::Prim | State::Alone);
-    let mut found: Vec<Verdict> = ours
+    let mut found: Vec<HealthSummary> = managed
         .map(|replica| {
-            verdict::unwatched(
+            health::evaluate_without_daemon(
                 replica.name.split(':').next().unwrap_or(&replica.name),
                 serves(replica),
             )
         })
         .collect();
-    // Several directories of one module say the same.
+    // All directories of one module produce the same summary.
     found.dedup();
     found
 }
 
-fn look(status: &Path, name: &str) -> Result<EngineAnswer, Failure> {
-    engine::ask(status, name, &engine::Request::Status {}, ANSWER).map(EngineAnswer::Known)
+fn query_engine(status: &Path, name: &str) -> Result<EngineReport, Failure> {
+    engine::call(status, name, &engine::Request::Status {}, ENGINE_TIMEOUT)
+        .map(EngineReport::Responded)
 }
 
-fn engines(name: Option<&str>, global: &Global) -> Result<Vec<EngineAnswer>, Failure> {
+fn query_engines(name: Option<&str>, global: &Global) -> Result<Vec<EngineReport>, Failure> {
     let running = engine::list(&global.run)?;
     match name {
-        Some(word) => Ok(vec![look(&global.run, &replica::running(word, &running))?]),
-        None => all(&global.run, &running),
+        Some(argument) => Ok(vec![query_engine(
+            &global.run,
+            &replica::resolve_running(argument, &running),
+        )?]),
+        None => query_all(&global.run, &running),
     }
 }
 
-/// Every replica that answers, and for the others why they do not; a failure if none does.
-fn all(status: &Path, running: &[String]) -> Result<Vec<EngineAnswer>, Failure> {
+/// Returns the status or error of every replica. Fails if none responds.
+fn query_all(run_dir: &Path, running: &[String]) -> Result<Vec<EngineReport>, Failure> {
     let mut replicas = Vec::new();
     let mut last = None;
     for name in running {
-        replicas.push(look(status, name).unwrap_or_else(|failure| {
+        replicas.push(query_engine(run_dir, name).unwrap_or_else(|failure| {
             let error = failure.to_string();
             last = Some(failure);
-            EngineAnswer::Silent {
+            EngineReport::Unreachable {
                 name: name.clone(),
                 error,
             }
         }));
     }
     match last {
-        Some(failure) if replicas.iter().all(|replica| replica.known().is_none()) => Err(failure),
-        None if replicas.is_empty() => Err(nothing(status)),
+        Some(failure) if replicas.iter().all(|replica| replica.status().is_none()) => Err(failure),
+        None if replicas.is_empty() => Err(nothing_running(run_dir)),
         _ => Ok(replicas),
     }
 }
 
-fn nothing(status: &Path) -> Failure {
+fn nothing_running(run_dir: &Path) -> Failure {
     Failure::new(
         FailureKind::Unreachable,
-        "no status",
+        "cannot show the status",
         format!(
-            "no daemon and no replica runs here (no control socket in {})",
-            status.display()
+            "no daemon or replica is running on this node (no control socket in {})",
+            run_dir.display()
         ),
-        "start the daemon with `systemctl start understudy`, or a replica with `understudy mount` or `understudy receive`, \
-         or name the right --run directory",
+        "start the daemon with `systemctl start understudy`, or a replica with `understudy mount` or `understudy receive`, or specify the correct --run directory",
     )
 }
 
-/// For a monitoring system. Its codes 1 to 3 are those of other kinds of failures here.
-fn check(name: Option<&str>, global: &Global) -> Outcome {
-    let known = match name {
+/// Implements `--check` for monitoring systems. The plugin exit codes 1 to 3 are produced through
+/// the failure kinds that have those codes.
+fn check(name: Option<&str>, global: &Global) -> EngineResult {
+    let fetched = match name {
         Some(name) => node::module(global, name).and_then(|_| node::status(global, Some(name))),
         None => node::status(global, None),
     };
-    let (code, line) = match known {
+    let (code, line) = match fetched {
         Ok(cluster) => render::cluster::plugin_line(&cluster, name, SystemTime::now()),
-        Err(failure) if node::is_away(&failure) => {
-            let left = engines(name, global)
-                .map(|replicas| unwatched(&replicas, global))
+        Err(failure) if node::is_daemon_down(&failure) => {
+            let remaining = query_engines(name, global)
+                .map(|replicas| unsupervised_modules(&replicas, global))
                 .unwrap_or_default();
-            let found: Vec<_> = left
+            let found: Vec<_> = remaining
                 .iter()
-                .map(|verdict| (verdict.level, verdict.to_string()))
+                .map(|summary| (summary.level, summary.to_string()))
                 .collect();
             match found.len() {
                 0 => (
@@ -281,48 +288,49 @@ fn check(name: Option<&str>, global: &Global) -> Outcome {
     };
     Err(Failure::new(
         kind,
-        "not everything is fine",
-        "the line above says what",
+        "the status is not OK",
+        "see the line above",
         "see `understudy status`",
     ))
 }
 
-/// Until it is interrupted. Once something was shown, a daemon that goes away is waited for.
-fn watch(name: Option<&str>, global: &Global) -> Outcome {
+/// Shows the status until interrupted. After the first success, it waits for a daemon that has gone
+/// away.
+fn watch(name: Option<&str>, global: &Global) -> EngineResult {
     let terminal = std::io::stdout().is_terminal() && !global.json;
     let mut before: Option<Status> = None;
-    let mut trouble = None;
+    let mut last_error = None;
     loop {
-        match Status::look(name, global) {
+        match Status::collect(name, global) {
             Ok(now) => {
-                trouble = None;
+                last_error = None;
                 if terminal {
                     output::text(&format!(
                         "{CLEAR}{}",
                         now.text(stream::colours(&std::io::stdout()))
                     ));
                 } else {
-                    tell_changes(before.as_ref(), &now, global.json);
+                    print_changes(before.as_ref(), &now, global.json);
                 }
                 before = Some(now);
             }
             Err(failure) if before.is_none() => return Err(failure),
             Err(failure) => {
                 let text = failure.to_string();
-                if trouble.as_ref() != Some(&text) {
-                    output::complain(&failure);
+                if last_error.as_ref() != Some(&text) {
+                    output::print_failure(&failure);
                 }
-                trouble = Some(text);
+                last_error = Some(text);
             }
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn tell_changes(before: Option<&Status>, now: &Status, json: bool) {
-    let told = |status: &Status| still(status.json());
+fn print_changes(before: Option<&Status>, now: &Status, json: bool) {
+    let rendered = |status: &Status| strip_volatile_fields(status.json());
     if json {
-        if before.is_none_or(|before| told(before) != told(now)) {
+        if before.is_none_or(|before| rendered(before) != rendered(now)) {
             output::line(&now.json().to_string());
         }
         return;
@@ -334,14 +342,14 @@ fn tell_changes(before: Option<&Status>, now: &Status, json: bool) {
             .iter()
             .for_each(|line| output::line(&format!("{time}  {line}")));
     }
-    let state = |replica: &EngineAnswer| match replica {
-        EngineAnswer::Known(status) => format!(
+    let state = |replica: &EngineReport| match replica {
+        EngineReport::Responded(status) => format!(
             "{}  {}  {}",
             status.name,
-            render::standing(status),
+            render::state_and_data(status),
             status.reason
         ),
-        EngineAnswer::Silent { name, error } => format!("{name}  {error}"),
+        EngineReport::Unreachable { name, error } => format!("{name}  {error}"),
     };
     for replica in &now.replicas {
         if !before.is_some_and(|before| {
@@ -355,8 +363,8 @@ fn tell_changes(before: Option<&Status>, now: &Status, json: bool) {
     }
 }
 
-/// Without what moves while nothing changes.
-fn still(mut status: Value) -> Value {
+/// Removes the fields that change continuously, so that only real changes are reported.
+fn strip_volatile_fields(mut status: Value) -> Value {
     for node in status["nodes"].as_array_mut().into_iter().flatten() {
         for network in node["networks"].as_array_mut().into_iter().flatten() {
             network["silence_seconds"] = Value::Null;
@@ -370,32 +378,32 @@ fn still(mut status: Value) -> Value {
     status
 }
 
-pub fn farm(args: &FarmArgs, global: &Global) -> Outcome {
+pub fn farm(args: &FarmArgs, global: &Global) -> EngineResult {
     let FarmCommand::Whose { client, module } = &args.command;
-    let answer: Owners = node::ask(
+    let response: ClientOwners = node::call(
         global,
         &Request::Whose {
             client: client.clone(),
             module: module.clone(),
         },
-        node::ANSWER,
+        node::REQUEST_TIMEOUT,
     )?;
     if global.json {
-        output::object(&answer);
+        output::object(&response);
     } else {
-        answer
+        response
             .rules
             .iter()
-            .for_each(|rule| output::line(&output::one_line(&served_by(rule))));
+            .for_each(|rule| output::line(&output::one_line(&describe_assignment(rule))));
     }
     Ok(())
 }
 
-fn served_by(rule: &Whose) -> String {
+fn describe_assignment(rule: &ClientAssignment) -> String {
     let server = match &rule.server {
         Some(server) => format!("goes to {server}"),
         None => {
-            "goes nowhere: nobody serves, or the rule looks at the client's port and none was given"
+            "goes to no server: none is serving, or the rule depends on the client's port and none was given"
                 .into()
         }
     };

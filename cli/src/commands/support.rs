@@ -1,11 +1,11 @@
-//! `understudy support`: one file with what a helper needs to see of all nodes, without anything secret. It works without
-//! a daemon as well: that may be why help is needed.
+//! `understudy support` writes one file with diagnostic data from all nodes, without secrets. It
+//! also works without a daemon, whose failure may be the problem.
 
 use crate::args::{Global, SupportArgs};
 use crate::{engine, node, output};
-use cluster::api::{Bundle, Request};
+use cluster::api::{Request, SupportBundle};
 use cluster::daemon::operator::redact;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -14,14 +14,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// Most bytes of the end of one file.
-const TAIL: u64 = 1 << 20;
-/// Most logs and modules that are looked for.
-const FILES: usize = 1024;
-/// An engine answers from memory.
-const ANSWER: Duration = Duration::from_secs(5);
-/// What is told of the system.
-const SYSTEM: [&str; 5] = [
+/// The maximum number of bytes taken from the end of one file.
+const MAX_TAIL_BYTES: u64 = 1 << 20;
+/// The maximum number of logs or modules that are collected from one directory.
+const MAX_FILES: usize = 1024;
+/// The timeout for an engine's status. An engine responds from memory.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The system files that are included.
+const SYSTEM_FILES: [&str; 5] = [
     "/proc/version",
     "/proc/mounts",
     "/proc/meminfo",
@@ -29,25 +29,25 @@ const SYSTEM: [&str; 5] = [
     "/proc/uptime",
 ];
 
-pub fn run(args: &SupportArgs, global: &Global) -> Outcome {
+pub fn run(args: &SupportArgs, global: &Global) -> EngineResult {
     let mut file = create(&args.file)?;
     let (mut nodes, mut missing) = (vec![], vec![]);
-    let mut own = files(global);
+    let mut local_files = collect_local_files(global);
     match node::status(global, None) {
         Ok(cluster) => {
-            own.insert(0, named("status.json", pretty(&json!(cluster))));
-            nodes.push(json!({ "node": cluster.node, "files": own }));
+            local_files.insert(0, file_entry("status.json", pretty(&json!(cluster))));
+            nodes.push(json!({ "node": cluster.node, "files": local_files }));
             for other in cluster
                 .nodes
                 .iter()
                 .filter(|other| other.node != cluster.node)
             {
-                match node::ask::<Bundle>(
+                match node::call::<SupportBundle>(
                     global,
                     &Request::Support {
                         node: Some(other.node.clone()),
                     },
-                    node::ANSWER,
+                    node::REQUEST_TIMEOUT,
                 ) {
                     Ok(bundle) => nodes.push(json!({ "node": other.node, "files": bundle.files })),
                     Err(failure) => {
@@ -57,7 +57,7 @@ pub fn run(args: &SupportArgs, global: &Global) -> Outcome {
             }
         }
         Err(failure) => {
-            nodes.push(json!({ "node": "this node", "files": own }));
+            nodes.push(json!({ "node": "this node", "files": local_files }));
             missing.push(json!({ "node": "all others", "error": failure.to_string() }));
         }
     }
@@ -65,8 +65,8 @@ pub fn run(args: &SupportArgs, global: &Global) -> Outcome {
     let bundle = json!({ "schema": output::SCHEMA, "time": time, "version": env!("CARGO_PKG_VERSION"), "nodes": nodes, "missing": missing });
     file.write_all(pretty(&bundle).as_bytes())
         .and_then(|()| file.sync_all())
-        .map_err(|why| cannot(&args.file, &why))?;
-    tell(&args.file, &nodes, &missing, global);
+        .map_err(|err| write_failure(&args.file, &err))?;
+    print_summary(&args.file, &nodes, &missing, global);
     Ok(())
 }
 
@@ -76,72 +76,86 @@ fn create(path: &Path) -> Result<File, Failure> {
         .create_new(true)
         .mode(0o600)
         .open(path)
-        .map_err(|why| cannot(path, &why))
+        .map_err(|err| write_failure(path, &err))
 }
 
-fn cannot(path: &Path, why: &std::io::Error) -> Failure {
-    let cure = "name a new file in a directory that exists and has room";
+fn write_failure(path: &Path, err: &std::io::Error) -> Failure {
+    let hint = "specify a new file in an existing directory with enough free space";
     Failure::new(
         FailureKind::Failed,
         format!("cannot write {}", path.display()),
-        why.to_string(),
-        cure,
+        err.to_string(),
+        hint,
     )
 }
 
-fn tell(path: &Path, nodes: &[Value], missing: &[Value], global: &Global) {
-    let word = |value: &Value, key: &str| value[key].as_str().unwrap_or("?").to_owned();
+fn print_summary(path: &Path, nodes: &[Value], missing: &[Value], global: &Global) {
+    let field = |value: &Value, key: &str| value[key].as_str().unwrap_or("?").to_owned();
     if global.json {
-        let names: Vec<String> = nodes.iter().map(|node| word(node, "node")).collect();
+        let names: Vec<String> = nodes.iter().map(|node| field(node, "node")).collect();
         let value = json!({ "schema": output::SCHEMA, "file": path.display().to_string(), "nodes": names, "missing": missing });
         return output::line(&value.to_string());
     }
-    let names: Vec<String> = nodes.iter().map(|node| word(node, "node")).collect();
+    let names: Vec<String> = nodes.iter().map(|node| field(node, "node")).collect();
     output::line(&output::one_line(&format!(
-        "{} made, of {}; look through it before you give it away",
+        "created {} with data from {}; review it before sharing it",
         path.display(),
         names.join(", ")
     )));
     for node in missing {
         output::line(&output::one_line(&format!(
-            "without {}: {}",
-            word(node, "node"),
-            word(node, "error")
+            "{} is not included: {}",
+            field(node, "node"),
+            field(node, "error")
         )));
     }
 }
 
-/// What can be read of this node from its directories and its engines.
-fn files(global: &Global) -> Vec<Value> {
+/// Collects this node's data from its directories and its engines.
+fn collect_local_files(global: &Global) -> Vec<Value> {
     let mut all = Vec::new();
     let mut configuration = vec![global.config.join("cluster.toml")];
-    let folders = listed(&global.config.join("modules"), "");
-    configuration.extend(folders.iter().map(|folder| folder.join("module.toml")));
+    let module_dirs = list_with_suffix(&global.config.join("modules"), "");
+    configuration.extend(module_dirs.iter().map(|dir| dir.join("module.toml")));
     for path in configuration {
         if let Ok(text) = fs::read_to_string(&path) {
-            all.push(named(&short(&path, &global.config), redact(&text)));
+            all.push(file_entry(
+                &relative_name(&path, &global.config),
+                redact(&text),
+            ));
         }
     }
-    for path in listed(&global.state.join("log"), ".log") {
-        all.push(named(&short(&path, &global.state), tail(&path)));
+    for path in list_with_suffix(&global.state.join("log"), ".log") {
+        all.push(file_entry(
+            &relative_name(&path, &global.state),
+            read_tail(&path),
+        ));
     }
-    for path in listed(&global.run, ".engine.log") {
-        all.push(named(&short(&path, &global.run), tail(&path)));
+    for path in list_with_suffix(&global.run, ".engine.log") {
+        all.push(file_entry(
+            &relative_name(&path, &global.run),
+            read_tail(&path),
+        ));
     }
     for name in engine::list(&global.run).unwrap_or_default() {
-        let status = engine::ask::<Value>(&global.run, &name, &engine::Request::Status {}, ANSWER);
+        let status = engine::call::<Value>(
+            &global.run,
+            &name,
+            &engine::Request::Status {},
+            ENGINE_TIMEOUT,
+        );
         let text = status.map_or_else(|failure| failure.to_string(), |status| pretty(&status));
-        all.push(named(&format!("engine/{name}/status.json"), text));
+        all.push(file_entry(&format!("engine/{name}/status.json"), text));
     }
     all.extend(
-        SYSTEM
+        SYSTEM_FILES
             .iter()
-            .map(|path| named(path.trim_start_matches('/'), tail(Path::new(path)))),
+            .map(|path| file_entry(path.trim_start_matches('/'), read_tail(Path::new(path)))),
     );
     all
 }
 
-fn named(name: &str, text: String) -> Value {
+fn file_entry(name: &str, text: String) -> Value {
     json!({ "name": name, "text": text })
 }
 
@@ -149,42 +163,42 @@ fn pretty(value: &Value) -> String {
     serde_json::to_string_pretty(value).unwrap_or_default()
 }
 
-fn short(path: &Path, below: &Path) -> String {
-    path.strip_prefix(below)
+fn relative_name(path: &Path, base: &Path) -> String {
+    path.strip_prefix(base)
         .unwrap_or(path)
         .display()
         .to_string()
 }
 
-/// What a directory holds, sorted, with names that end so.
-fn listed(directory: &Path, end: &str) -> Vec<PathBuf> {
+/// Returns the sorted paths in `directory` whose names end with `suffix`.
+fn list_with_suffix(directory: &Path, suffix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory)
         .into_iter()
         .flatten()
         .flatten()
         .map(|entry| entry.path());
     let mut found: Vec<PathBuf> = entries
-        .filter(|path| path.to_string_lossy().ends_with(end))
-        .take(FILES)
+        .filter(|path| path.to_string_lossy().ends_with(suffix))
+        .take(MAX_FILES)
         .collect();
     found.sort();
     found
 }
 
-/// The end of a file. Those in /proc have no length that could be asked for.
-fn tail(path: &Path) -> String {
+/// Returns the end of a file. Files in `/proc` report no size, so they are read from the start.
+fn read_tail(path: &Path) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut file = File::open(path)?;
         let size = file.metadata()?.len();
-        if size > TAIL {
-            file.seek(SeekFrom::Start(size - TAIL))?;
+        if size > MAX_TAIL_BYTES {
+            file.seek(SeekFrom::Start(size - MAX_TAIL_BYTES))?;
         }
         let mut bytes = Vec::new();
-        file.take(TAIL).read_to_end(&mut bytes)?;
+        file.take(MAX_TAIL_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
     read().map_or_else(
-        |why| format!("cannot be read: {why}"),
+        |err| format!("cannot be read: {err}"),
         |bytes| String::from_utf8_lossy(&bytes).into_owned(),
     )
 }

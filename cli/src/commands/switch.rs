@@ -1,70 +1,71 @@
-//! `understudy failover`, `checks`, `reset`, `drain` and `undrain`: what the daemon takes in at once and keeps.
+//! `understudy failover`, `checks`, `reset`, `drain`, `undrain`, `guard` and `unguard`: settings
+//! that the daemon applies immediately and stores.
 
-use super::order::{not_told, tell_dry};
-use crate::args::{Global, OrderArgs, Switch, SwitchArgs};
+use super::lifecycle::{check_all_accepted, print_dry_run};
+use crate::args::{Global, ModuleNodeArgs, Switch, SwitchArgs};
 use crate::{node, output};
-use cluster::api::{Follows, Order, Ordered, Request};
-use fsrepl::node::options::Outcome;
+use cluster::api::{CommandResponse, ModuleCommand, NodeOutcome, Request};
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::json;
 
-pub fn failover(args: &SwitchArgs, global: &Global) -> Outcome {
+pub fn failover(args: &SwitchArgs, global: &Global) -> EngineResult {
     let on = args.to == Switch::On;
-    let done = if on {
+    let effect = if on {
         "automatic failover is on"
     } else {
-        "automatic failover is off: no node becomes primary by itself"
+        "automatic failover is off: no node is promoted automatically"
     };
-    SwitchOrder {
+    SettingCommand {
         request: Request::Failover,
-        typed: words("failover", args.to),
+        command_line: command_text("failover", args.to),
         order: &args.order,
         on: Some(on),
-        done,
-        tries: true,
+        effect,
+        has_daemon_dry_run: true,
     }
-    .carry(global)
+    .execute(global)
 }
 
-pub fn checks(args: &SwitchArgs, global: &Global) -> Outcome {
+pub fn checks(args: &SwitchArgs, global: &Global) -> EngineResult {
     let on = args.to == Switch::On;
-    let done = if on {
+    let effect = if on {
         "checks are on"
     } else {
-        "checks are off: a failure of the application that only they see goes unnoticed"
+        "checks are off: application failures that only a check would detect go unnoticed"
     };
-    SwitchOrder {
+    SettingCommand {
         request: Request::Checks,
-        typed: words("checks", args.to),
+        command_line: command_text("checks", args.to),
         order: &args.order,
         on: Some(on),
-        done,
-        tries: false,
+        effect,
+        has_daemon_dry_run: false,
     }
-    .carry(global)
+    .execute(global)
 }
 
-pub fn reset(args: &OrderArgs, global: &Global) -> Outcome {
-    SwitchOrder {
+pub fn reset(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
+    SettingCommand {
         request: Request::Reset,
-        typed: "reset".into(),
+        command_line: "reset".into(),
         order: args,
         on: None,
-        done: "failures counted so far are forgotten",
-        tries: true,
+        effect: "the failure count is reset",
+        has_daemon_dry_run: true,
     }
-    .carry(global)
+    .execute(global)
 }
 
-/// Without a node: this one.
-pub fn drain(args: &OrderArgs, drained: bool, global: &Global) -> Outcome {
+/// Drains or undrains a farm server, by default the one on this node.
+pub fn drain(args: &ModuleNodeArgs, drained: bool, global: &Global) -> EngineResult {
     let module = node::module(global, &args.module)?;
     if module.kind != "farm" {
-        let why = format!(
-            "it is a {}, and only servers of farms are drained",
+        let reason = format!(
+            "it is a {}, and only farm servers can be drained",
             module.kind
         );
-        let cure = if module.is_mirror() {
+        let hint = if module.is_mirror() {
             "use `understudy swap` or `understudy stop --node`"
         } else {
             "use `understudy stop`"
@@ -72,151 +73,159 @@ pub fn drain(args: &OrderArgs, drained: bool, global: &Global) -> Outcome {
         return Err(Failure::new(
             FailureKind::Usage,
             format!("cannot drain {}", args.module),
-            why,
-            cure,
+            reason,
+            hint,
         ));
     }
-    let order = OrderArgs {
+    let order = ModuleNodeArgs {
         node: Some(args.node.clone().unwrap_or(module.node)),
         ..args.clone()
     };
-    let (typed, done) = match drained {
-        true => ("drain", "gets no new clients; who is connected stays"),
-        false => ("undrain", "gets new clients again"),
+    let (command_line, effect) = match drained {
+        true => (
+            "drain",
+            "accepts no new clients; existing connections are kept",
+        ),
+        false => ("undrain", "accepts new clients again"),
     };
-    SwitchOrder {
+    SettingCommand {
         request: Request::Drain,
-        typed: typed.into(),
+        command_line: command_line.into(),
         order: &order,
         on: Some(drained),
-        done,
-        tries: false,
+        effect,
+        has_daemon_dry_run: false,
     }
-    .carry(global)
+    .execute(global)
 }
 
-/// Without a node: on all of them.
-pub fn guard(args: &OrderArgs, covered: bool, global: &Global) -> Outcome {
+/// Guards or unguards the directories, by default on all nodes.
+pub fn guard(args: &ModuleNodeArgs, covered: bool, global: &Global) -> EngineResult {
     let module = node::module(global, &args.module)?;
     if !module.is_mirror() {
-        let why = format!(
+        let reason = format!(
             "it is a {}, and only mirrors have replicated directories",
             module.kind
         );
         return Err(Failure::new(
             FailureKind::Usage,
-            format!("cannot do that with {}", args.module),
-            why,
-            "name a mirror",
+            format!("cannot guard or unguard {}", args.module),
+            reason,
+            "specify a mirror module",
         ));
     }
-    let (typed, done) = match covered {
-        true => ("guard", "its directories are covered while it is stopped"),
+    let (command_line, effect) = match covered {
+        true => ("guard", "its directories are read-only while it is stopped"),
         false => (
             "unguard",
-            "its directories are open to edit while it is stopped",
+            "its directories are writable while it is stopped",
         ),
     };
-    SwitchOrder {
+    SettingCommand {
         request: Request::Guard,
-        typed: typed.into(),
+        command_line: command_line.into(),
         order: args,
         on: Some(covered),
-        done,
-        tries: false,
+        effect,
+        has_daemon_dry_run: false,
     }
-    .carry(global)
+    .execute(global)
 }
 
-fn words(verb: &str, to: Switch) -> String {
+fn command_text(verb: &str, to: Switch) -> String {
     format!("{verb} {}", if to == Switch::On { "on" } else { "off" })
 }
 
-/// One of them.
-struct SwitchOrder<'a> {
-    request: fn(Order) -> Request,
-    /// As the operator says it.
-    typed: String,
-    order: &'a OrderArgs,
+/// A command that changes one setting.
+struct SettingCommand<'a> {
+    request: fn(ModuleCommand) -> Request,
+    /// The command as the operator types it.
+    command_line: String,
+    order: &'a ModuleNodeArgs,
     on: Option<bool>,
-    done: &'a str,
-    /// The daemon can say what would follow.
-    tries: bool,
+    effect: &'a str,
+    /// True if the daemon supports a dry run of this command.
+    has_daemon_dry_run: bool,
 }
 
-impl SwitchOrder<'_> {
-    fn carry(&self, global: &Global) -> Outcome {
+impl SettingCommand<'_> {
+    fn execute(&self, global: &Global) -> EngineResult {
         let (name, pace) = (&self.order.module, &self.order.pace);
         let module = node::module(global, name)?;
-        if pace.dry_run && !self.tries {
-            self.dry(&module, global)?;
+        if pace.dry_run && !self.has_daemon_dry_run {
+            self.dry_run_locally(&module, global)?;
             return Ok(());
         }
-        let order = Order {
+        let order = ModuleCommand {
             module: name.clone(),
             node: self.order.node.clone(),
             on: self.on,
             dry_run: pace.dry_run,
-            ..Order::default()
+            ..ModuleCommand::default()
         };
-        let answer: Ordered = node::ask(global, &(self.request)(order), pace.timeout)?;
+        let response: CommandResponse = node::call(global, &(self.request)(order), pace.timeout)?;
         if pace.dry_run {
-            tell_dry(name, &self.typed, &answer, global);
+            print_dry_run(name, &self.command_line, &response, global);
             return Ok(());
         }
-        self.tell(&answer, global);
-        not_told(name, &answer)
+        self.print_result(&response, global);
+        check_all_accepted(name, &response)
     }
 
-    /// Nothing is refused of what the daemon cannot try; a node that is wrong is.
-    fn dry(&self, module: &crate::model::ModuleStatus, global: &Global) -> Outcome {
+    /// Performs a dry run locally, for commands that the daemon cannot simulate. Only an invalid
+    /// node is rejected.
+    fn dry_run_locally(
+        &self,
+        module: &crate::model::ModuleStatus,
+        global: &Global,
+    ) -> EngineResult {
         let nodes: Vec<&str> = module.nodes.iter().map(|on| on.node.as_str()).collect();
-        let meant: Vec<&str> = match &self.order.node {
+        let targets: Vec<&str> = match &self.order.node {
             None => nodes.clone(),
             Some(name) => nodes.iter().copied().filter(|node| node == name).collect(),
         };
-        if meant.is_empty() {
-            let why = format!(
-                "it does not run on {}",
+        if targets.is_empty() {
+            let reason = format!(
+                "it is not configured on {}",
                 self.order.node.as_deref().unwrap_or_default()
             );
-            let cure = format!("name one of {}", nodes.join(", "));
+            let hint = format!("specify one of {}", nodes.join(", "));
             return Err(Failure::new(
                 FailureKind::Usage,
-                format!("cannot {} {}", self.typed, module.name),
-                why,
-                cure,
+                format!("cannot {} {}", self.command_line, module.name),
+                reason,
+                hint,
             ));
         }
-        let nodes = meant
+        let nodes = targets
             .iter()
-            .map(|node| Follows {
+            .map(|node| NodeOutcome {
                 node: (*node).to_owned(),
-                follows: self.done.to_owned(),
-                ..Follows::default()
+                effect: self.effect.to_owned(),
+                ..NodeOutcome::default()
             })
             .collect();
-        tell_dry(
+        print_dry_run(
             &module.name,
-            &self.typed,
-            &Ordered {
+            &self.command_line,
+            &CommandResponse {
                 nodes,
-                ..Ordered::default()
+                ..CommandResponse::default()
             },
             global,
         );
         Ok(())
     }
 
-    fn tell(&self, answer: &Ordered, global: &Global) {
+    fn print_result(&self, response: &CommandResponse, global: &Global) {
         let name = &self.order.module;
-        let nodes: Vec<&str> = answer.nodes.iter().map(|one| one.node.as_str()).collect();
+        let nodes: Vec<&str> = response.nodes.iter().map(|one| one.node.as_str()).collect();
         if global.json {
             output::object(
-                &json!({ "event": "done", "module": name, "verb": self.typed, "nodes": nodes }),
+                &json!({ "event": "done", "module": name, "verb": self.command_line, "nodes": nodes }),
             );
         } else {
-            output::line(&format!("{name} on {}: {}", nodes.join(", "), self.done));
+            output::line(&format!("{name} on {}: {}", nodes.join(", "), self.effect));
         }
     }
 }

@@ -1,8 +1,11 @@
-//! Looks at a unit of systemd and at its processes, and changes neither. What they are called, open and write may be anybody's choice: it
-//! is read within bounds, no link of theirs is followed, and nothing of it is run.
+//! Inspects a systemd unit and its processes without changing them.
+//!
+//! Their names, open files and written data are untrusted input. All reads are bounded, their
+//! symbolic links are not followed, and nothing is executed.
 
 use cli::unit::{
-    self, Facts, Home, Local, PROPERTIES, Port, Proposal, Reach, Sign, Unit, home, is_plain,
+    self, Evidence, LocalKind, PROPERTIES, PathClass, Port, Proposal, Reach, ServiceFacts, Unit,
+    classify, is_plain,
 };
 use cluster::module::process;
 use cluster::templates::Values;
@@ -19,41 +22,44 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-/// Processes of a service that are looked at,
-const PROCESSES: usize = 1000;
-/// open files of each,
-const DESCRIPTORS: usize = 65_536;
-/// bytes of each table of a process,
-const TABLE: u64 = 8 * 1024 * 1024;
-/// entries of each directory that may hold data, and of all that lies in it,
-const ENTRIES: usize = 100_000;
-/// and of a folder of logs.
-const LOG_FILES: usize = 200;
-/// A connection of this machine with itself.
-const CONNECT: Duration = Duration::from_secs(1);
-/// Where an application has a folder of its own, and the applications of several are a folder further down.
-const PLACES: [&str; 5] = ["/opt", "/srv", "/var/lib", "/var/opt", "/var/spool"];
-/// Whose directories are not one service's.
+/// The maximum number of a service's processes that are inspected.
+const MAX_PROCESSES: usize = 1000;
+/// The maximum number of open files that are inspected per process.
+const MAX_DESCRIPTORS: usize = 65_536;
+/// The maximum number of bytes read from one `/proc` table.
+const MAX_TABLE_BYTES: u64 = 8 * 1024 * 1024;
+/// The maximum number of entries visited in each candidate data directory, including its
+/// subdirectories.
+const MAX_ENTRIES: usize = 100_000;
+/// The maximum number of files inspected in a log directory.
+const MAX_LOG_FILES: usize = 200;
+/// The timeout of a loopback connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The directories in which applications keep their data, directly or one level further down.
+const DATA_ROOTS: [&str; 5] = ["/opt", "/srv", "/var/lib", "/var/opt", "/var/spool"];
+/// Users whose directories do not belong to a single service.
 const SHARED_USERS: [&str; 6] = ["root", "nobody", "daemon", "www-data", "apache", "nogroup"];
 
-/// A module for this service; `values` are the administrator's, and come first.
+/// Proposes a module for the service `name`. The administrator's `values` take precedence over
+/// detected ones.
 pub fn propose(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
-    let what = format!("cannot make a module from {name}");
-    let fail = |why: String, cure: &str| Failure::new(FailureKind::Usage, &what, why, cure);
-    let unit = ask(name).map_err(|why| {
+    let operation = format!("cannot create a module from {name}");
+    let fail =
+        |reason: String, hint: &str| Failure::new(FailureKind::Usage, &operation, reason, hint);
+    let unit = query_unit(name).map_err(|reason| {
         fail(
-            why,
-            "see `systemctl list-units --type=service`, and run this where the application runs",
+            reason,
+            "see `systemctl list-units --type=service`, and run this command on the server where the application runs",
         )
     })?;
-    let facts = look(unit);
+    let facts = inspect(unit);
     let directory = values.get("directory").cloned();
     let mut proposal = unit::propose(&facts, directory.as_deref()).map_err(|refusal| {
-        let (why, cure) = refusal.words();
-        fail(why.to_owned(), cure)
+        let (reason, hint) = refusal.reason_and_hint();
+        fail(reason.to_owned(), hint)
     })?;
-    for other in others(&facts.unit, &proposal.directories) {
-        proposal.unknown.push(format!("whether {other} may be ended whenever the module leaves a server: it uses the same directories"));
+    for other in other_users(&facts.unit, &proposal.directories) {
+        proposal.unknown.push(format!("whether {other}, which uses the same directories, may be terminated whenever the module leaves a server"));
     }
     for (key, value) in &proposal.values {
         values.entry(key.clone()).or_insert_with(|| value.clone());
@@ -61,19 +67,19 @@ pub fn propose(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
     if !values.contains_key("address") {
         proposal
             .unknown
-            .push("which address clients should use: --set address=IP/LENGTH gives them one that moves with the application".into());
+            .push("which address clients should use: --set address=IP/LENGTH adds one that moves with the application".into());
     }
     Ok(proposal)
 }
 
-/// What systemd says of a unit; an error says why nothing.
-fn ask(unit: &str) -> Result<Unit, String> {
+/// Returns the properties of a unit from systemd, or the reason why they are unavailable.
+fn query_unit(unit: &str) -> Result<Unit, String> {
     if let Some((pattern, "" | "service")) = unit
         .split_once('@')
         .map(|(name, rest)| (name, rest.trim_start_matches('.')))
     {
         return Err(format!(
-            "it is a pattern for units: name one that runs, such as {pattern}@1.service"
+            "it is a template unit: specify a running instance, such as {pattern}@1.service"
         ));
     }
     let properties = format!("--property={}", PROPERTIES.join(","));
@@ -84,7 +90,7 @@ fn ask(unit: &str) -> Result<Unit, String> {
         .stdin(Stdio::null());
     let output = command
         .output()
-        .map_err(|why| format!("systemctl cannot be run ({why}): systemd has to run here"))?;
+        .map_err(|err| format!("failed to run systemctl ({err}): this command requires systemd"))?;
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
     }
@@ -92,83 +98,84 @@ fn ask(unit: &str) -> Result<Unit, String> {
     match found.get("LoadState") {
         "loaded" => Ok(found),
         state => Err(format!(
-            "systemd says of {unit}: {}",
-            if state.is_empty() { "nothing" } else { state }
+            "systemd reports the load state of {unit} as {}",
+            if state.is_empty() { "empty" } else { state }
         )),
     }
 }
 
-/// Everything that can be seen of it.
-fn look(unit: Unit) -> Facts {
-    let processes = members(unit.get("ControlGroup"));
-    let mut facts = Facts {
+/// Collects all observable facts about a unit.
+fn inspect(unit: Unit) -> ServiceFacts {
+    let processes = cgroup_members(unit.get("ControlGroup"));
+    let mut facts = ServiceFacts {
         unit,
-        ..Facts::default()
+        ..ServiceFacts::default()
     };
     let mut sockets = BTreeSet::new();
     for pid in &processes {
         let process = PathBuf::from(format!("/proc/{pid}"));
-        facts.confined |= elsewhere(&process);
+        facts.confined |= has_different_root(&process);
         facts.programs.extend(
             fs::read_link(process.join("exe"))
                 .ok()
                 .filter(|program| is_plain(program)),
         );
-        let files = descriptors(&process, &mut sockets)
+        let files = writable_files(&process, &mut sockets)
             .into_iter()
-            .chain(mapped(&process));
-        let folders: Vec<PathBuf> = files
-            .filter_map(|file| Some(facts.unit.outside(file.parent()?)))
+            .chain(mapped_files(&process));
+        let dirs: Vec<PathBuf> = files
+            .filter_map(|file| Some(facts.unit.host_path(file.parent()?)))
             .collect();
-        facts.signs.extend(
-            folders
-                .into_iter()
-                .filter(|folder| is_plain(folder))
-                .map(|folder| (folder, Sign::Open)),
+        facts.evidence.extend(
+            dirs.into_iter()
+                .filter(|dir| is_plain(dir))
+                .map(|dir| (dir, Evidence::Open)),
         );
     }
     let declared = facts
         .unit
-        .state()
+        .state_directories()
         .into_iter()
         .chain(facts.unit.paths("ReadWritePaths"))
-        .map(real)
+        .map(canonicalize_or_keep)
         .filter(|path| path.is_dir());
-    facts.signs.extend(
+    facts.evidence.extend(
         declared
             .collect::<Vec<_>>()
             .into_iter()
-            .map(|path| (path, Sign::Declared)),
+            .map(|path| (path, Evidence::Declared)),
     );
-    owned(&processes, &mut facts);
-    changed(&processes, &mut facts);
-    settings(&mut facts);
+    find_owned_dirs(&processes, &mut facts);
+    find_changed_dirs(&processes, &mut facts);
+    find_config_files(&mut facts);
     if let Some(pid) = processes.first() {
-        ports(&PathBuf::from(format!("/proc/{pid}")), &sockets, &mut facts);
+        find_listening_ports(&PathBuf::from(format!("/proc/{pid}")), &sockets, &mut facts);
     }
     facts
 }
 
-/// Whoever else works in these directories: understudy ends it when the module leaves a server.
-fn others(unit: &Unit, directories: &[PathBuf]) -> Vec<String> {
-    let own = members(unit.get("ControlGroup"));
+/// Returns the other processes that use these directories. They are terminated when the module
+/// leaves a server.
+fn other_users(unit: &Unit, directories: &[PathBuf]) -> Vec<String> {
+    let unit_pids = cgroup_members(unit.get("ControlGroup"));
     let all = directories
         .iter()
-        .flat_map(|directory| holders::holders(directory));
+        .flat_map(|directory| holders::find_holders(directory));
     let others: BTreeSet<String> = all
-        .filter(|holder| !own.contains(&holder.pid))
+        .filter(|holder| !unit_pids.contains(&holder.pid))
         .map(|holder| holder.to_string())
         .collect();
     others.into_iter().collect()
 }
 
-/// What there is, or the place itself; links are followed, since a replicated directory is none.
-fn real(path: PathBuf) -> PathBuf {
+/// Canonicalises `path`, because a replicated directory cannot be a symbolic link. Returns it
+/// unchanged if it does not exist.
+fn canonicalize_or_keep(path: PathBuf) -> PathBuf {
     fs::canonicalize(&path).unwrap_or(path)
 }
 
-/// The processes in a control group, and in those below it.
-fn members(group: &str) -> Vec<u32> {
+/// Returns the processes in a control group and its descendants.
+fn cgroup_members(group: &str) -> Vec<u32> {
     if group.is_empty() || group == "/" {
         return Vec::new();
     }
@@ -182,15 +189,16 @@ fn members(group: &str) -> Vec<u32> {
     let belongs = |pid: &u32| {
         fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|text| text.lines().any(within))
     };
-    process::all()
+    process::all_processes()
         .map(|stat| stat.pid)
         .filter(belongs)
-        .take(PROCESSES)
+        .take(MAX_PROCESSES)
         .collect()
 }
 
-/// Its root directory is another one than ours. A service whose file system systemd protects has the same, mounted once more.
-fn elsewhere(process: &Path) -> bool {
+/// Returns true if the process has a different root directory. A service with systemd's file system
+/// protection has the same root, mounted again.
+fn has_different_root(process: &Path) -> bool {
     let id = |path: &Path| {
         fs::metadata(path)
             .map(|found| (found.dev(), found.ino()))
@@ -200,21 +208,22 @@ fn elsewhere(process: &Path) -> bool {
     theirs.is_some() && theirs != id(Path::new("/"))
 }
 
-fn table(path: &Path) -> String {
+fn read_table(path: &Path) -> String {
     let mut text = Vec::new();
-    // A process that ends in the middle has told the first part.
-    let _ = File::open(path).map(|file| file.take(TABLE).read_to_end(&mut text));
+    // If the process exits during the read, use the part that was read.
+    let _ = File::open(path).map(|file| file.take(MAX_TABLE_BYTES).read_to_end(&mut text));
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// Regular files that it has open for writing; its sockets go to `sockets`, as /proc names them.
-fn descriptors(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
+/// Returns the regular files that the process has open for writing, and adds its sockets to
+/// `sockets` under their `/proc` names.
+fn writable_files(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(process.join("fd"))
         .into_iter()
         .flatten()
         .flatten()
-        .take(DESCRIPTORS)
+        .take(MAX_DESCRIPTORS)
     {
         let Ok(target) = fs::read_link(entry.path()) else {
             continue;
@@ -224,8 +233,8 @@ fn descriptors(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
             sockets.insert(text.into_owned());
             continue;
         }
-        let about = table(&process.join("fdinfo").join(entry.file_name()));
-        let flags = about
+        let info = read_table(&process.join("fdinfo").join(entry.file_name()));
+        let flags = info
             .lines()
             .find_map(|line| u32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
         let writes = flags.is_some_and(|flags| flags & OFlags::ACCMODE.bits() != 0);
@@ -240,9 +249,10 @@ fn descriptors(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
     files
 }
 
-/// Files that are written through memory: databases close them behind the mapping.
-fn mapped(process: &Path) -> Vec<PathBuf> {
-    let text = table(&process.join("maps"));
+/// Returns the files with writable shared mappings. Databases often close the descriptor after
+/// mapping a file.
+fn mapped_files(process: &Path) -> Vec<PathBuf> {
+    let text = read_table(&process.join("maps"));
     let shared = text.lines().filter(|line| {
         line.split_whitespace()
             .nth(1)
@@ -255,14 +265,14 @@ fn mapped(process: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Directories that belong to a user who is the service's alone.
-fn owned(processes: &[u32], facts: &mut Facts) {
+/// Finds the directories owned by a user that is dedicated to the service.
+fn find_owned_dirs(processes: &[u32], facts: &mut ServiceFacts) {
     let owners: BTreeSet<u32> = processes
         .iter()
         .filter_map(|pid| Some(fs::metadata(format!("/proc/{pid}")).ok()?.uid()))
         .collect();
-    let (accounts, said) = (
-        table(Path::new("/etc/passwd")),
+    let (accounts, unit_user) = (
+        read_table(Path::new("/etc/passwd")),
         facts.unit.user().to_owned(),
     );
     let accounts = accounts
@@ -270,11 +280,9 @@ fn owned(processes: &[u32], facts: &mut Facts) {
         .map(|line| line.split(':').collect::<Vec<_>>());
     for account in accounts.filter(|fields| fields.len() > 5 && !SHARED_USERS.contains(&fields[0]))
     {
-        let Some(uid) = account[2]
-            .parse()
-            .ok()
-            .filter(|uid| owners.contains(uid) || account[0] == said || account[2] == said)
-        else {
+        let Some(uid) = account[2].parse().ok().filter(|uid| {
+            owners.contains(uid) || account[0] == unit_user || account[2] == unit_user
+        }) else {
             continue;
         };
         facts.users.insert(account[0].to_owned());
@@ -282,106 +290,109 @@ fn owned(processes: &[u32], facts: &mut Facts) {
             fs::symlink_metadata(path).is_ok_and(|found| found.is_dir() && found.uid() == uid)
                 && is_plain(path)
         };
-        let tops = PLACES.iter().flat_map(|place| folders(Path::new(place)));
+        let tops = DATA_ROOTS
+            .iter()
+            .flat_map(|root| subdirectories(Path::new(root)));
         let below = tops.flat_map(|top| {
             if belongs(&top) {
                 vec![top]
             } else {
-                folders(&top)
+                subdirectories(&top)
             }
         });
-        let own = [
+        let home_dirs = [
             account[5],
             facts
                 .unit
                 .get("WorkingDirectory")
                 .trim_start_matches(['!', '-']),
         ]
-        .map(|path| real(PathBuf::from(path)));
-        facts.signs.extend(
+        .map(|path| canonicalize_or_keep(PathBuf::from(path)));
+        facts.evidence.extend(
             below
-                .chain(own)
+                .chain(home_dirs)
                 .filter(belongs)
-                .map(|path| (path, Sign::Owned))
+                .map(|path| (path, Evidence::Owned))
                 .collect::<Vec<_>>(),
         );
     }
 }
 
-fn folders(above: &Path) -> Vec<PathBuf> {
+fn subdirectories(above: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(above)
         .into_iter()
         .flatten()
         .flatten()
-        .take(LOG_FILES * 10);
+        .take(MAX_LOG_FILES * 10);
     entries
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
         .map(|entry| entry.path())
         .collect()
 }
 
-/// Walks through what may hold its data: most applications open a file, write it, and close it again.
-fn changed(processes: &[u32], facts: &mut Facts) {
-    let works = processes
+/// Walks the candidate data directories for modified files, because most applications do not keep
+/// their files open.
+fn find_changed_dirs(processes: &[u32], facts: &mut ServiceFacts) {
+    let working_dirs = processes
         .iter()
         .filter_map(|pid| fs::read_link(format!("/proc/{pid}/cwd")).ok())
-        .map(|path| facts.unit.outside(&path));
+        .map(|path| facts.unit.host_path(&path));
     let known = facts
-        .signs
+        .evidence
         .iter()
         .map(|(path, _)| path.clone())
         .chain(facts.programs.iter().cloned())
-        .chain(works);
+        .chain(working_dirs);
     let tops: BTreeSet<PathBuf> = known
         .filter_map(|path| {
-            if let Home::Data(top) = home(&path) {
+            if let PathClass::Data(top) = classify(&path) {
                 Some(top)
             } else {
                 None
             }
         })
         .collect();
-    let since = started(&facts.unit).filter(|_| !processes.is_empty());
+    let since = start_time(&facts.unit).filter(|_| !processes.is_empty());
     for top in tops {
-        let mut left = ENTRIES;
+        let mut remaining = MAX_ENTRIES;
         let mut open = vec![top];
-        while let Some(folder) = open.pop() {
-            let entries: Vec<_> = fs::read_dir(&folder)
+        while let Some(dir) = open.pop() {
+            let entries: Vec<_> = fs::read_dir(&dir)
                 .into_iter()
                 .flatten()
                 .flatten()
-                .take(left)
+                .take(remaining)
                 .collect();
-            left -= entries.len();
+            remaining -= entries.len();
             for entry in entries {
-                let (path, Ok(about)) = (entry.path(), entry.metadata()) else {
+                let (path, Ok(info)) = (entry.path(), entry.metadata()) else {
                     continue;
                 };
                 if !is_plain(&path) {
                     continue;
                 }
-                if about.is_dir() {
-                    if is_logs(&path) {
-                        facts.local.insert((path, Local::Logs));
+                if info.is_dir() {
+                    if is_log_dir(&path) {
+                        facts.local.insert((path, LocalKind::Logs));
                     } else {
                         open.push(path);
                     }
-                } else if about.file_type().is_socket() {
-                    facts.local.insert((path, Local::Socket));
-                } else if is_pid_file(&path, &about) {
-                    facts.local.insert((path, Local::PidFile));
-                } else if about.is_file()
-                    && since.is_some_and(|since| about.modified().is_ok_and(|time| time > since))
+                } else if info.file_type().is_socket() {
+                    facts.local.insert((path, LocalKind::Socket));
+                } else if is_pid_file(&path, &info) {
+                    facts.local.insert((path, LocalKind::PidFile));
+                } else if info.is_file()
+                    && since.is_some_and(|since| info.modified().is_ok_and(|time| time > since))
                 {
-                    facts.signs.insert((folder.clone(), Sign::Changed));
+                    facts.evidence.insert((dir.clone(), Evidence::Changed));
                 }
             }
         }
     }
 }
 
-/// When its main process was started.
-fn started(unit: &Unit) -> Option<SystemTime> {
+/// Returns the start time of the unit's main process.
+fn start_time(unit: &Unit) -> Option<SystemTime> {
     let start = Duration::from_micros(
         unit.get("ExecMainStartTimestampMonotonic")
             .parse()
@@ -396,8 +407,8 @@ fn started(unit: &Unit) -> Option<SystemTime> {
     SystemTime::now().checked_sub(now.checked_sub(start)?)
 }
 
-/// The first bytes of a file, if it is one.
-fn head(path: &Path) -> Option<Vec<u8>> {
+/// Returns the first bytes of `path`, or `None` if it is not a regular file.
+fn read_head(path: &Path) -> Option<Vec<u8>> {
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = OpenOptions::new()
         .read(true)
@@ -409,10 +420,10 @@ fn head(path: &Path) -> Option<Vec<u8>> {
         .then_some(head)
 }
 
-fn is_pid_file(path: &Path, about: &Metadata) -> bool {
-    let named = path.extension() == Some(OsStr::new("pid")) && about.is_file() && about.len() < 32;
+fn is_pid_file(path: &Path, info: &Metadata) -> bool {
+    let named = path.extension() == Some(OsStr::new("pid")) && info.is_file() && info.len() < 32;
     named
-        && head(path).is_some_and(|head| {
+        && read_head(path).is_some_and(|head| {
             !head.is_empty()
                 && head
                     .iter()
@@ -420,53 +431,55 @@ fn is_pid_file(path: &Path, about: &Metadata) -> bool {
         })
 }
 
-/// A folder named as one of logs, with texts in it and nothing else.
-fn is_logs(folder: &Path) -> bool {
-    if !folder
+/// Returns true if `dir` is named `log` or `logs` and contains only text files or compressed files.
+fn is_log_dir(dir: &Path) -> bool {
+    if !dir
         .file_name()
         .is_some_and(|name| name == "log" || name == "logs")
     {
         return false;
     }
-    let files: Vec<PathBuf> = fs::read_dir(folder)
+    let files: Vec<PathBuf> = fs::read_dir(dir)
         .into_iter()
         .flatten()
         .flatten()
-        .take(LOG_FILES)
+        .take(MAX_LOG_FILES)
         .map(|entry| entry.path())
         .collect();
-    let packed = |path: &Path| {
+    let is_compressed = |path: &Path| {
         path.extension()
             .is_some_and(|end| end == "gz" || end == "xz" || end == "zst")
     };
     let text = |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace() || *byte == 0x1b;
     !files.is_empty()
-        && files
-            .iter()
-            .all(|path| head(path).is_some_and(|head| packed(path) || head.iter().all(text)))
+        && files.iter().all(|path| {
+            read_head(path).is_some_and(|head| is_compressed(path) || head.iter().all(text))
+        })
 }
 
-/// Files that its unit names, and the unit itself.
-fn settings(facts: &mut Facts) {
+/// Finds the unit file and the configuration files that it names.
+fn find_config_files(facts: &mut ServiceFacts) {
     let unit = &facts.unit;
     let command = unit.get("ExecStart").split_whitespace().map(PathBuf::from);
     let named = ["FragmentPath", "DropInPaths", "EnvironmentFiles"]
         .into_iter()
         .flat_map(|property| unit.paths(property))
         .chain(command);
-    // What lies in /usr or /lib is the package's, and of its version.
-    let there = named.filter(|path| path.starts_with("/etc") && path.is_file() && is_plain(path));
-    // A folder of its own has more of them than the unit names.
-    let several = ["default", "sysconfig", "systemd", "init.d"];
-    let own = |path: &PathBuf| {
+    // Files in `/usr` or `/lib` belong to the package and depend only on its version.
+    let existing =
+        named.filter(|path| path.starts_with("/etc") && path.is_file() && is_plain(path));
+    // A dedicated directory in `/etc` contains more files than the unit names, so include all of
+    // it.
+    let shared_dirs = ["default", "sysconfig", "systemd", "init.d"];
+    let is_dedicated = |path: &PathBuf| {
         path.components().count() > 3
-            && !several
+            && !shared_dirs
                 .iter()
-                .any(|folder| path.starts_with(Path::new("/etc").join(folder)))
+                .any(|dir| path.starts_with(Path::new("/etc").join(dir)))
     };
-    let found = there
+    let found = existing
         .map(|path| {
-            if own(&path) {
+            if is_dedicated(&path) {
                 path.components().take(3).collect()
             } else {
                 path
@@ -476,15 +489,15 @@ fn settings(facts: &mut Facts) {
     facts.settings = found;
 }
 
-/// The TCP ports on which one of `sockets` listens.
-fn ports(process: &Path, sockets: &BTreeSet<String>, facts: &mut Facts) {
+/// Finds the TCP ports on which one of `sockets` listens.
+fn find_listening_ports(process: &Path, sockets: &BTreeSet<String>, facts: &mut ServiceFacts) {
     let network = |process: &Path| fs::read_link(process.join("ns/net")).ok();
     if network(process) != network(Path::new("/proc/self")) {
         return;
     }
     let mut bound: HashMap<u16, Vec<String>> = HashMap::new();
     for name in ["net/tcp", "net/tcp6"] {
-        for line in table(&process.join(name)).lines() {
+        for line in read_table(&process.join(name)).lines() {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let [_, local, _, "0A", _, _, _, _, _, inode, ..] = fields[..] else {
                 continue;
@@ -503,20 +516,21 @@ fn ports(process: &Path, sockets: &BTreeSet<String>, facts: &mut Facts) {
         let all = addresses
             .iter()
             .any(|address| address.bytes().all(|byte| byte == b'0'));
-        let here = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), number);
-        // What is written as a check has to pass now: an IPv6 socket may take IPv4 or not.
-        let reach = match TcpStream::connect_timeout(&here, CONNECT) {
+        let loopback = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), number);
+        // A generated check must pass now, and an IPv6 socket may or may not accept IPv4, so try to
+        // connect.
+        let reach = match TcpStream::connect_timeout(&loopback, CONNECT_TIMEOUT) {
             Ok(_) if all => Reach::All,
-            Ok(_) => Reach::Machine,
-            Err(_) => Reach::Else,
+            Ok(_) => Reach::Loopback,
+            Err(_) => Reach::Other,
         };
         facts.ports.insert(Port { number, reach });
     }
-    let range = table(Path::new("/proc/sys/net/ipv4/ip_local_port_range"));
+    let range = read_table(Path::new("/proc/sys/net/ipv4/ip_local_port_range"));
     let mut range = range
         .split_whitespace()
         .filter_map(|word| word.parse().ok());
-    facts.passing = range.next().zip(range.next());
+    facts.ephemeral_ports = range.next().zip(range.next());
 }
 
 #[cfg(test)]
@@ -525,52 +539,53 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn what_a_process_has_open_is_seen() {
+    fn detects_writable_files_and_listening_ports() {
         let dir = tempfile::tempdir().expect("a directory");
         let (written, read) = (dir.path().join("written"), dir.path().join("read"));
         let _written = File::create(&written).expect("made");
         fs::write(&read, "x").expect("written");
         let _read = File::open(&read).expect("there");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let (mut sockets, mut facts) = (BTreeSet::new(), Facts::default());
-        let files = descriptors(Path::new("/proc/self"), &mut sockets);
+        let (mut sockets, mut facts) = (BTreeSet::new(), ServiceFacts::default());
+        let files = writable_files(Path::new("/proc/self"), &mut sockets);
         assert!(
             files.contains(&written) && !files.contains(&read),
             "{files:?}"
         );
-        ports(Path::new("/proc/self"), &sockets, &mut facts);
+        find_listening_ports(Path::new("/proc/self"), &sockets, &mut facts);
         let number = listener.local_addr().expect("bound").port();
         assert!(
             facts.ports.contains(&Port {
                 number,
-                reach: Reach::Machine
+                reach: Reach::Loopback
             }),
             "{:?}",
             facts.ports
         );
-        assert!(!elsewhere(Path::new("/proc/self")));
+        assert!(!has_different_root(Path::new("/proc/self")));
     }
 
-    /// Databases have folders called `log` with their data in them. And a pipe there would hold whoever opens it.
+    /// Some databases keep data in a directory called `log`. A FIFO there must not block the
+    /// inspection.
     #[test]
-    fn a_folder_of_logs_has_texts_only() {
+    fn log_directory_must_contain_only_text_files() {
         let dir = tempfile::tempdir().expect("a directory");
-        let folder = dir.path().join("log");
-        fs::create_dir(&folder).expect("made");
-        assert!(!is_logs(&folder), "nobody knows");
-        fs::write(folder.join("a.log"), "started\n").expect("written");
-        assert!(is_logs(&folder));
-        fs::write(folder.join("1.log"), [0, 1, 2]).expect("written");
-        assert!(!is_logs(&folder));
-        fs::remove_file(folder.join("1.log")).expect("there");
+        let log_dir = dir.path().join("log");
+        fs::create_dir(&log_dir).expect("made");
+        assert!(!is_log_dir(&log_dir), "an empty directory is inconclusive");
+        fs::write(log_dir.join("a.log"), "started\n").expect("written");
+        assert!(is_log_dir(&log_dir));
+        fs::write(log_dir.join("1.log"), [0, 1, 2]).expect("written");
+        assert!(!is_log_dir(&log_dir));
+        fs::remove_file(log_dir.join("1.log")).expect("there");
         rustix::fs::mknodat(
             rustix::fs::CWD,
-            folder.join("pipe"),
+            log_dir.join("pipe"),
             rustix::fs::FileType::Fifo,
             0o600.into(),
             0,
         )
         .expect("made");
-        assert!(!is_logs(&folder));
+        assert!(!is_log_dir(&log_dir));
     }
 }

@@ -1,4 +1,5 @@
-//! The outside of the application: keeps what its client says, measures in constant memory, and knows nothing of the replica.
+//! The clients' view of the application. It records their output and measures latencies in constant
+//! memory, without any knowledge of the replica.
 
 use super::failed;
 use fsrepl::report::Failure;
@@ -10,101 +11,101 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Latencies by kind of operation.
+/// Latency histograms by kind of operation.
 pub type Latencies = BTreeMap<String, Histogram>;
 
-/// What is known of the acknowledgements.
+/// The state derived from the acknowledgements so far.
 #[derive(Default)]
-struct Known {
+struct RecorderState {
     window: Latencies,
     kinds: BTreeMap<String, String>,
     hosts: BTreeMap<String, String>,
-    served: Served,
+    served: ServiceStats,
 }
 
-/// Who serves, and how long nobody did.
+/// The serving host and the longest interruption of service.
 #[derive(Clone, Debug, Default)]
-pub struct Served {
-    /// Who acknowledged last.
-    pub by: String,
-    /// How often somebody else acknowledged than the time before.
-    pub turns: u64,
-    /// The longest time without an acknowledgement since `Recorder::mark`.
+pub struct ServiceStats {
+    /// The host that sent the last acknowledgement.
+    pub host: String,
+    /// The number of times that the acknowledging host changed.
+    pub host_changes: u64,
+    /// The longest time without an acknowledgement since `Recorder::reset_counters`.
     pub gap: Duration,
-    /// Acknowledged since `Recorder::mark`.
-    pub since: u64,
+    /// The number of acknowledgements since `Recorder::reset_counters`.
+    pub ack_count: u64,
     last: Option<Instant>,
 }
 
-impl Served {
-    fn acknowledged(&mut self, now: Instant, by: &str) {
+impl ServiceStats {
+    fn record_ack(&mut self, now: Instant, host_name: &str) {
         if let Some(last) = self.last {
             self.gap = self.gap.max(now.saturating_duration_since(last));
         }
         self.last = Some(now);
-        self.since += 1;
-        if self.by != by {
-            self.turns += 1;
-            by.clone_into(&mut self.by);
+        self.ack_count += 1;
+        if self.host != host_name {
+            self.host_changes += 1;
+            host_name.clone_into(&mut self.host);
         }
     }
 }
 
-/// Reads a client's output until that ends, and keeps it in a file.
+/// Reads a client's output until it ends and copies it to a file.
 pub struct Recorder {
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<RecorderState>>,
     reader: Option<JoinHandle<io::Result<()>>>,
     total: Latencies,
 }
 
 impl Recorder {
-    pub fn start(from: impl Read + Send + 'static, keep: &Path) -> Result<Recorder, Failure> {
-        let file = File::create(keep).map_err(failed("cannot record acknowledgements"))?;
-        let known = Arc::new(Mutex::new(Known::default()));
-        let shared = Arc::clone(&known);
+    pub fn start(from: impl Read + Send + 'static, output: &Path) -> Result<Recorder, Failure> {
+        let file = File::create(output).map_err(failed("cannot record acknowledgements"))?;
+        let state = Arc::new(Mutex::new(RecorderState::default()));
+        let shared = Arc::clone(&state);
         let reader =
             std::thread::spawn(move || record(BufReader::new(from), BufWriter::new(file), &shared));
         Ok(Recorder {
-            known,
+            state,
             reader: Some(reader),
             total: Latencies::new(),
         })
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        lock(&self.known)
+    fn state(&self) -> MutexGuard<'_, RecorderState> {
+        lock(&self.state)
     }
 
-    /// Latencies since the last call.
-    pub fn window(&mut self) -> Latencies {
-        let window = std::mem::take(&mut self.known().window);
+    /// Returns the latencies since the last call.
+    pub fn take_window(&mut self) -> Latencies {
+        let window = std::mem::take(&mut self.state().window);
         for (kind, latencies) in &window {
             self.total.entry(kind.clone()).or_default().merge(latencies);
         }
         window
     }
 
-    /// Acknowledged up to the last `window`.
+    /// Returns the number of acknowledgements up to the last call of `take_window`.
     pub fn count(&self) -> u64 {
         self.total.values().map(Histogram::total).sum()
     }
 
-    /// Gaps and turns are counted from now on; the gap that has begun counts whole.
-    pub fn mark(&self) {
-        let served = &mut self.known().served;
-        (served.gap, served.turns, served.since) = (Duration::ZERO, 0, 0);
+    /// Resets the gap and the counters. A gap that is in progress still counts in full.
+    pub fn reset_counters(&self) {
+        let served = &mut self.state().served;
+        (served.gap, served.host_changes, served.ack_count) = (Duration::ZERO, 0, 0);
     }
 
-    /// Who serves; a gap that goes on is in it.
-    pub fn served(&self) -> Served {
-        let mut served = self.known().served.clone();
+    /// Returns the service statistics, including a gap that is still in progress.
+    pub fn service_stats(&self) -> ServiceStats {
+        let mut served = self.state().served.clone();
         if let Some(last) = served.last {
             served.gap = served.gap.max(last.elapsed());
         }
         served
     }
 
-    /// Waits for the client's end; all its latencies.
+    /// Waits for the client to exit and returns all its latencies.
     pub fn finish(mut self) -> Result<Latencies, Failure> {
         let ended = self.reader.take().map_or(Ok(()), |reader| {
             reader
@@ -112,80 +113,84 @@ impl Recorder {
                 .unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))
         });
         ended.map_err(failed("cannot record acknowledgements"))?;
-        self.window();
+        self.take_window();
         Ok(self.total)
     }
 }
 
-fn lock(known: &Mutex<Known>) -> MutexGuard<'_, Known> {
-    known.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(state: &Mutex<RecorderState>) -> MutexGuard<'_, RecorderState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn record(mut from: impl BufRead, mut keep: impl Write, known: &Mutex<Known>) -> io::Result<()> {
+fn record(
+    mut from: impl BufRead,
+    mut output: impl Write,
+    state: &Mutex<RecorderState>,
+) -> io::Result<()> {
     let mut line = String::new();
     while from.read_line(&mut line)? > 0 {
-        // A line that was cut short was not said.
+        // Ignore a truncated line.
         if line.ends_with('\n') {
-            keep.write_all(line.as_bytes())?;
-            // Others read the file when a connection is over.
+            output.write_all(line.as_bytes())?;
+            // The checkers read the file once a connection has closed.
             if line.starts_with('X') {
-                keep.flush()?;
+                output.flush()?;
             }
-            note(&line, Instant::now(), &mut lock(known));
+            process_line(&line, Instant::now(), &mut lock(state));
         }
         line.clear();
     }
-    keep.flush()
+    output.flush()
 }
 
-fn note(line: &str, now: Instant, known: &mut Known) {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    match words[..] {
-        ["H", worker, host] => drop(known.hosts.insert(worker.into(), host.into())),
-        ["S", worker, _, kind, ..] => match known.kinds.get_mut(worker) {
-            Some(known) => kind.clone_into(known),
-            None => drop(known.kinds.insert(worker.into(), kind.into())),
+fn process_line(line: &str, now: Instant, state: &mut RecorderState) {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    match fields[..] {
+        ["H", worker, host] => drop(state.hosts.insert(worker.into(), host.into())),
+        ["S", worker, _, kind, ..] => match state.kinds.get_mut(worker) {
+            Some(state) => kind.clone_into(state),
+            None => drop(state.kinds.insert(worker.into(), kind.into())),
         },
         ["A", worker, _, nanoseconds] => {
-            if let (Some(kind), Ok(nanoseconds)) = (known.kinds.get(worker), nanoseconds.parse()) {
-                known
+            if let (Some(kind), Ok(nanoseconds)) = (state.kinds.get(worker), nanoseconds.parse()) {
+                state
                     .window
                     .entry(kind.clone())
                     .or_default()
                     .add(nanoseconds);
             }
-            known
+            state
                 .served
-                .acknowledged(now, known.hosts.get(worker).map_or("", String::as_str));
+                .record_ack(now, state.hosts.get(worker).map_or("", String::as_str));
         }
         _ => {}
     }
 }
 
-/// The lines of connections that are over: what they say does not change any more.
-pub fn over(record: &str) -> String {
-    let whole = record.rfind('\n').map_or("", |end| &record[..=end]);
+/// Returns the lines of closed connections, which can no longer change.
+pub fn closed_connections(record: &str) -> String {
+    let complete_lines = record.rfind('\n').map_or("", |end| &record[..=end]);
     let worker = |line: &'_ str| {
         line.split(' ')
             .nth(1)
             .map(|word| word.trim_end().to_owned())
     };
-    let ended: std::collections::BTreeSet<_> = whole
+    let ended: std::collections::BTreeSet<_> = complete_lines
         .lines()
         .filter(|line| line.starts_with("X "))
         .filter_map(worker)
         .collect();
-    let kept = whole
+    let kept = complete_lines
         .lines()
         .filter(|line| worker(line).is_some_and(|id| ended.contains(&id)));
     kept.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Buckets per power of two: values are kept to 3 %.
-const STEPS: u32 = 32;
-const BUCKETS: usize = (64 * STEPS) as usize;
+/// The number of buckets per power of two, which gives a precision of about 3 %.
+const BUCKETS_PER_OCTAVE: u32 = 32;
+const BUCKETS: usize = (64 * BUCKETS_PER_OCTAVE) as usize;
 
-/// How often which latency was seen.
+/// A histogram of latencies.
 #[derive(Clone)]
 pub struct Histogram {
     counts: Vec<u64>,
@@ -219,29 +224,29 @@ impl Histogram {
         self.total
     }
 
-    /// In microseconds; `None` without any value.
-    pub fn quantile(&self, part: f64) -> Option<f64> {
-        let wanted = ((self.total as f64 * part).ceil() as u64).max(1);
+    /// Returns a quantile in microseconds, or `None` if the histogram is empty.
+    pub fn quantile(&self, fraction: f64) -> Option<f64> {
+        let wanted = ((self.total as f64 * fraction).ceil() as u64).max(1);
         let mut seen = 0;
         let found = self.counts.iter().position(|count| {
             seen += count;
             seen >= wanted
         })?;
-        Some(lower_end(found) as f64 / 1000.0)
+        Some(lower_bound(found) as f64 / 1000.0)
     }
 }
 
 fn bucket(value: u64) -> usize {
-    if value < u64::from(STEPS) {
+    if value < u64::from(BUCKETS_PER_OCTAVE) {
         return value as usize;
     }
-    let shift = value.ilog2() - STEPS.ilog2();
-    (shift * STEPS) as usize + (value >> shift) as usize
+    let shift = value.ilog2() - BUCKETS_PER_OCTAVE.ilog2();
+    (shift * BUCKETS_PER_OCTAVE) as usize + (value >> shift) as usize
 }
 
-fn lower_end(bucket: usize) -> u64 {
+fn lower_bound(bucket: usize) -> u64 {
     let bucket = bucket as u64;
-    let steps = u64::from(STEPS);
+    let steps = u64::from(BUCKETS_PER_OCTAVE);
     if bucket < 2 * steps {
         return bucket;
     }
@@ -254,17 +259,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_over_is_compared() {
+    fn only_closed_connections_are_compared() {
         let record = "H 0 node1\nS 0 0 slot 0 1 x\nH 1 node1\nA 0 0 5\nS 1 0 slot 0 1 y\nS 0 1 slot 0 1 z\nX 0\nA 1 0 7\nX 1";
         assert_eq!(
-            over(record),
+            closed_connections(record),
             "H 0 node1\nS 0 0 slot 0 1 x\nA 0 0 5\nS 0 1 slot 0 1 z\nX 0\n"
         );
     }
 
     #[test]
-    fn turns_and_gaps() {
-        let (mut known, begin) = (Known::default(), Instant::now());
+    fn host_changes_and_gaps_are_measured() {
+        let (mut state, begin) = (RecorderState::default(), Instant::now());
         let at = |ms| begin + Duration::from_millis(ms);
         for (line, ms) in [
             ("H 0 node1", 0),
@@ -276,32 +281,37 @@ mod tests {
             ("A 1 0 5", 930),
             ("A 1 1 5", 940),
         ] {
-            note(line, at(ms), &mut known);
+            process_line(line, at(ms), &mut state);
         }
-        let served = &known.served;
+        let served = &state.served;
         assert_eq!(
-            (served.by.as_str(), served.turns, served.gap, served.since),
+            (
+                served.host.as_str(),
+                served.host_changes,
+                served.gap,
+                served.ack_count
+            ),
             ("node2", 2, Duration::from_millis(900), 4)
         );
         assert_eq!(
-            (known.window["slot"].total(), known.window["append"].total()),
+            (state.window["slot"].total(), state.window["append"].total()),
             (2, 2)
         );
     }
 
     #[test]
-    fn buckets_keep_three_percent() {
+    fn bucket_error_is_within_three_percent() {
         for value in
             (0..63).flat_map(|bit| [1_u64 << bit, (1 << bit) + (1 << bit) / 3, (2 << bit) - 1])
         {
-            let low = lower_end(bucket(value));
+            let low = lower_bound(bucket(value));
             assert!(low <= value && value - low <= value / 32, "{value} {low}");
         }
         assert!(bucket(u64::MAX) < BUCKETS);
     }
 
     #[test]
-    fn quantiles() {
+    fn median_is_correct_and_survives_merging() {
         let mut histogram = Histogram::default();
         assert_eq!(histogram.quantile(0.5), None);
         (1..=1000).for_each(|n| histogram.add(n * 1000));

@@ -1,10 +1,11 @@
-//! Compares a replica with what was acknowledged, reading bytes by itself: nothing here is used by the
-//! application that wrote them. The formats are described in `ledger.rs`.
+//! Compares a replica with the acknowledged operations. It parses the files independently and
+//! shares no code with the application that wrote them. The formats are described in `ledger.rs`.
 //!
-//! An operation that was in flight when its host died may be there, whole or torn, or not; a later
-//! acknowledged operation may have overwritten an earlier one at the same place. Anything else is a loss.
+//! An operation that was in flight when its host died may be complete, torn or absent, and a later
+//! acknowledged operation may have overwritten an earlier one at the same position. Any other
+//! difference is a loss.
 //!
-//! Compares every file of a tree with the digest of what was written.
+//! This module also compares every file of a tree with the digest of its original content.
 
 use super::on_all_cores;
 use serde::{Deserialize, Serialize};
@@ -14,42 +15,43 @@ use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Problems that are shown in words; all are counted.
-const SHOWN: usize = 5;
+/// The maximum number of problems that are described. All are counted.
+const MAX_PROBLEMS: usize = 5;
 
-/// What the comparison found.
+/// The result of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
     pub acknowledged: u64,
-    /// There byte for byte, or overwritten by a later acknowledged operation that is.
+    /// The number of acknowledged operations that are present byte for byte, or were overwritten by
+    /// a later one that is.
     pub found: u64,
-    /// How many of `found` are there byte for byte.
+    /// The number of `found` operations that are present byte for byte.
     pub present: u64,
     pub lost: u64,
-    /// What became of the operations that nobody was told the end of.
+    /// The outcome of each operation that was never acknowledged.
     pub in_flight: Vec<String>,
     pub files: u64,
     pub files_equal: u64,
     pub files_unknown: u64,
-    /// The first few problems in words.
+    /// Descriptions of the first few problems.
     pub problems: Vec<String>,
 }
 
 impl Findings {
-    pub fn good(&self) -> bool {
+    pub fn is_ok(&self) -> bool {
         self.lost == 0
             && self.found == self.acknowledged
             && self.problems.is_empty()
-            && self.tree_equal()
+            && self.is_tree_equal()
     }
 
-    pub fn tree_equal(&self) -> bool {
+    pub fn is_tree_equal(&self) -> bool {
         self.files_equal == self.files && self.files_unknown == 0
     }
 
-    pub(super) fn problem(&mut self, words: impl FnOnce() -> String) {
-        if self.problems.len() < SHOWN {
-            self.problems.push(words());
+    pub(super) fn add_problem(&mut self, describe: impl FnOnce() -> String) {
+        if self.problems.len() < MAX_PROBLEMS {
+            self.problems.push(describe());
         }
     }
 }
@@ -58,35 +60,35 @@ impl Findings {
 struct Operation {
     n: u64,
     kind: String,
-    place: u64,
+    position: u64,
     length: usize,
     digest: [u8; 16],
 }
 
-/// What one worker said.
+/// The operations that one worker recorded.
 #[derive(Default)]
 struct Worker {
-    /// Acknowledged operations by file and place, in order.
-    places: BTreeMap<(String, u64), Vec<Operation>>,
+    /// The acknowledged operations by file and position, in order.
+    by_position: BTreeMap<(String, u64), Vec<Operation>>,
     pending: Option<Operation>,
 }
 
-/// Compares the ledger files beneath `dir`.
-pub fn ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) -> io::Result<()> {
-    for (id, worker) in &said(BufReader::new(File::open(acknowledged)?))? {
-        for ((file, place), operations) in &worker.places {
-            compare(
+/// Compares the ledger files in `dir` with the record of acknowledgements.
+pub fn check_ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) -> io::Result<()> {
+    for (id, worker) in &parse_record(BufReader::new(File::open(acknowledged)?))? {
+        for ((file, position), operations) in &worker.by_position {
+            check_position(
                 &dir.join(file),
-                *place,
+                *position,
                 operations,
                 worker.pending.as_ref(),
                 findings,
             );
         }
         if let Some(pending) = &worker.pending {
-            let fate = fate(&dir.join(file_of(*id, pending)), pending);
+            let outcome = in_flight_outcome(&dir.join(file_of(*id, pending)), pending);
             findings.in_flight.push(format!(
-                "worker {id}, operation {} ({}): {fate}",
+                "worker {id}, operation {} ({}): {outcome}",
                 pending.n, pending.kind
             ));
         }
@@ -94,80 +96,92 @@ pub fn ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) -> io::R
     Ok(())
 }
 
-/// Compares the rows of a database's table, `(worker, n)`, with what its clients recorded.
-pub fn rows(record: &str, there: &BTreeSet<(u32, u64)>, findings: &mut Findings) -> io::Result<()> {
-    for (id, worker) in &said(record.as_bytes())? {
-        for done in worker.places.values().flatten() {
+/// Compares the rows of a database table, as `(worker, n)`, with the clients' record.
+pub fn check_rows(
+    record: &str,
+    table_rows: &BTreeSet<(u32, u64)>,
+    findings: &mut Findings,
+) -> io::Result<()> {
+    for (id, worker) in &parse_record(record.as_bytes())? {
+        for done in worker.by_position.values().flatten() {
             findings.acknowledged += 1;
-            if there.contains(&(*id, done.n)) {
+            if table_rows.contains(&(*id, done.n)) {
                 findings.found += 1;
                 findings.present += 1;
             } else {
                 findings.lost += 1;
-                findings.problem(|| {
+                findings.add_problem(|| {
                     format!(
-                        "transaction {} of worker {id} was acknowledged and is not in the table",
+                        "transaction {} of worker {id} was acknowledged but is missing from the table",
                         done.n
                     )
                 });
             }
         }
         if let Some(pending) = &worker.pending {
-            let fate = if there.contains(&(*id, pending.n)) {
-                "is there"
+            let outcome = if table_rows.contains(&(*id, pending.n)) {
+                "is present"
             } else {
-                "is not there"
+                "is absent"
             };
             findings
                 .in_flight
-                .push(format!("worker {id}, transaction {}: {fate}", pending.n));
+                .push(format!("worker {id}, transaction {}: {outcome}", pending.n));
         }
     }
     Ok(())
 }
 
-/// What each worker said, in order; anything that makes no sense is an error of the record itself.
-fn said(lines: impl BufRead) -> io::Result<BTreeMap<u32, Worker>> {
+/// Parses the record into each worker's operations. An invalid line is an error in the record
+/// itself.
+fn parse_record(lines: impl BufRead) -> io::Result<BTreeMap<u32, Worker>> {
     let mut workers: BTreeMap<u32, Worker> = BTreeMap::new();
     for line in lines.lines() {
         let line = line?;
-        let wrong = || {
+        let invalid = || {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("the record of acknowledgements holds `{line}`"),
+                format!("invalid line in the record of acknowledgements: `{line}`"),
             )
         };
-        let words: Vec<&str> = line.split(' ').collect();
-        let id: u32 = words
+        let fields: Vec<&str> = line.split(' ').collect();
+        let id: u32 = fields
             .get(1)
             .and_then(|word| word.parse().ok())
-            .ok_or_else(wrong)?;
+            .ok_or_else(invalid)?;
         let worker = workers.entry(id).or_default();
-        match words[..] {
-            ["S", _, n, kind, place, length, digest] if worker.pending.is_none() => {
-                worker.pending = Some(parse(n, kind, place, length, digest).ok_or_else(wrong)?);
+        match fields[..] {
+            ["S", _, n, kind, position, length, digest] if worker.pending.is_none() => {
+                worker.pending =
+                    Some(parse_operation(n, kind, position, length, digest).ok_or_else(invalid)?);
             }
             ["A", _, n, _] => {
                 let done = worker
                     .pending
                     .take()
                     .filter(|done| n.parse() == Ok(done.n))
-                    .ok_or_else(wrong)?;
+                    .ok_or_else(invalid)?;
                 worker
-                    .places
-                    .entry((file_of(id, &done), done.place))
+                    .by_position
+                    .entry((file_of(id, &done), done.position))
                     .or_default()
                     .push(done);
             }
-            // Who serves it, and that its connection is over: of no meaning here.
+            // The serving host and the end of a connection are irrelevant here.
             ["H", ..] | ["X", _] => {}
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         }
     }
     Ok(workers)
 }
 
-fn parse(n: &str, kind: &str, place: &str, length: &str, digest: &str) -> Option<Operation> {
+fn parse_operation(
+    n: &str,
+    kind: &str,
+    position: &str,
+    length: &str,
+    digest: &str,
+) -> Option<Operation> {
     let mut bytes = [0; 16];
     if digest.len() != 32 || !digest.is_ascii() {
         return None;
@@ -175,29 +189,35 @@ fn parse(n: &str, kind: &str, place: &str, length: &str, digest: &str) -> Option
     for (i, byte) in bytes.iter_mut().enumerate() {
         *byte = u8::from_str_radix(&digest[2 * i..2 * i + 2], 16).ok()?;
     }
-    let (n, place, length) = (n.parse().ok()?, place.parse().ok()?, length.parse().ok()?);
+    let (n, position, length) = (
+        n.parse().ok()?,
+        position.parse().ok()?,
+        length.parse().ok()?,
+    );
     Some(Operation {
         n,
         kind: kind.into(),
-        place,
+        position,
         length,
         digest: bytes,
     })
 }
 
-/// Publications are files of their own: their place is in the name.
+/// Returns the file of an operation. Each publication is a separate file, with its position in the
+/// name.
 fn file_of(worker: u32, operation: &Operation) -> String {
     match operation.kind.as_str() {
-        "publish" => format!("doc-{worker}-{}", operation.place),
+        "publish" => format!("doc-{worker}-{}", operation.position),
         "append" => format!("log-{worker}"),
         _ => format!("slots-{worker}"),
     }
 }
 
-/// `operations`: all acknowledged ones of one place, the last of which must be there.
-fn compare(
+/// Checks one position. `operations` are all acknowledged operations there, and the last one must
+/// be present.
+fn check_position(
     path: &Path,
-    place: u64,
+    position: u64,
     operations: &[Operation],
     pending: Option<&Operation>,
     findings: &mut Findings,
@@ -206,27 +226,28 @@ fn compare(
         return;
     };
     findings.acknowledged += operations.len() as u64;
-    if holds(path, last) {
+    if is_present(path, last) {
         findings.found += operations.len() as u64;
         findings.present += 1;
         return;
     }
-    let over = pending.filter(|p| p.place == place && same_file(p, last));
-    if over.is_some_and(|p| p.kind != "publish" || holds(path, p)) {
-        // Overwritten by what was in flight: whole or torn in place, whole by rename.
+    let overwriter = pending.filter(|p| p.position == position && same_file(p, last));
+    if overwriter.is_some_and(|p| p.kind != "publish" || is_present(path, p)) {
+        // The in-flight operation overwrote it. An in-place write may be torn, but a rename must be
+        // complete.
         findings.found += operations.len() as u64;
         return;
     }
-    // An older one in its place: that one and those before it are accounted for.
+    // If an older operation is present instead, it and its predecessors count as found.
     let older = operations
         .iter()
-        .rposition(|operation| holds(path, operation))
+        .rposition(|operation| is_present(path, operation))
         .map_or(0, |at| at + 1);
     findings.found += older as u64;
     findings.lost += (operations.len() - older) as u64;
-    findings.problem(|| {
+    findings.add_problem(|| {
         format!(
-            "operation {} ({}) was acknowledged and is not in {} at {place}",
+            "operation {} ({}) was acknowledged but is missing from {} at {position}",
             last.n,
             last.kind,
             path.display()
@@ -239,9 +260,9 @@ fn same_file(a: &Operation, b: &Operation) -> bool {
     a.kind == b.kind || (in_place(a) && in_place(b))
 }
 
-/// Whether exactly this operation's record is there.
-fn holds(path: &Path, operation: &Operation) -> bool {
-    let Some(bytes) = read(path, operation) else {
+/// Returns true if exactly this operation's record is present.
+fn is_present(path: &Path, operation: &Operation) -> bool {
+    let Some(bytes) = read_record(path, operation) else {
         return false;
     };
     let Some((content, digest)) = bytes.split_last_chunk::<16>() else {
@@ -262,7 +283,7 @@ fn holds(path: &Path, operation: &Operation) -> bool {
         && blake3::hash(content).as_bytes()[..16] == *digest
 }
 
-fn read(path: &Path, operation: &Operation) -> Option<Vec<u8>> {
+fn read_record(path: &Path, operation: &Operation) -> Option<Vec<u8>> {
     if operation.kind == "publish" {
         return fs::read(path)
             .ok()
@@ -271,22 +292,23 @@ fn read(path: &Path, operation: &Operation) -> Option<Vec<u8>> {
     let mut bytes = vec![0; operation.length];
     File::open(path)
         .ok()?
-        .read_exact_at(&mut bytes, operation.place)
+        .read_exact_at(&mut bytes, operation.position)
         .ok()?;
     Some(bytes)
 }
 
-fn fate(path: &Path, pending: &Operation) -> &'static str {
+fn in_flight_outcome(path: &Path, pending: &Operation) -> &'static str {
     match pending.kind.as_str() {
-        _ if holds(path, pending) => "is there, whole",
-        "append" if fs::metadata(path).is_ok_and(|file| file.len() > pending.place) => {
-            "is there in part"
+        _ if is_present(path, pending) => "is present and complete",
+        "append" if fs::metadata(path).is_ok_and(|file| file.len() > pending.position) => {
+            "is partly present"
         }
-        _ => "is not there, or only in part",
+        _ => "is absent or incomplete",
     }
 }
 
-/// `manifest`: a line `DIGEST PATH` for each file; nothing else may be beneath `root`.
+/// Compares the tree under `root` with `manifest`, which has one `DIGEST PATH` line per file. The
+/// tree must contain no other files.
 pub fn compare_tree(root: &Path, manifest: &Path, findings: &mut Findings) -> io::Result<()> {
     let manifest = fs::read_to_string(manifest)?;
     let wanted: Vec<(&str, &str)> = manifest
@@ -303,13 +325,13 @@ pub fn compare_tree(root: &Path, manifest: &Path, findings: &mut Findings) -> io
     let differing: Vec<&str> = compared?.into_iter().flatten().collect();
     findings.files_equal = findings.files - differing.len() as u64;
     for path in differing {
-        findings.problem(|| format!("{path} differs from what was written"));
+        findings.add_problem(|| format!("{path} differs from what was written"));
     }
     let known: HashSet<&Path> = wanted.iter().map(|(_, path)| Path::new(*path)).collect();
-    unknown(root, root, &known, findings)
+    find_unexpected_files(root, root, &known, findings)
 }
 
-fn unknown(
+fn find_unexpected_files(
     root: &Path,
     dir: &Path,
     known: &HashSet<&Path>,
@@ -319,13 +341,13 @@ fn unknown(
         let entry = entry?;
         let path = entry.path();
         if entry.file_type()?.is_dir() {
-            unknown(root, &path, known, findings)?;
+            find_unexpected_files(root, &path, known, findings)?;
         } else if !path
             .strip_prefix(root)
             .is_ok_and(|path| known.contains(path))
         {
             findings.files_unknown += 1;
-            findings.problem(|| format!("{} was never written", path.display()));
+            findings.add_problem(|| format!("{} was never written", path.display()));
         }
     }
     Ok(())
@@ -339,25 +361,25 @@ mod tests {
     use std::os::unix::fs::FileExt;
     use std::path::PathBuf;
 
-    struct Ran {
+    struct LedgerRun {
         tmp: tempfile::TempDir,
     }
 
-    impl Ran {
-        /// Two workers, `each` operations each.
-        fn new(each: u64) -> Ran {
-            let ran = Ran {
+    impl LedgerRun {
+        /// Runs two workers with `each` operations each.
+        fn new(each: u64) -> LedgerRun {
+            let fixture = LedgerRun {
                 tmp: tempfile::tempdir().expect("a directory"),
             };
-            let record = fs::File::create(ran.path("record")).expect("made");
+            let record = fs::File::create(fixture.path("record")).expect("made");
             ledger::run(
-                &ran.path("ledger"),
+                &fixture.path("ledger"),
                 2,
-                ledger::Until::Operations(each),
+                ledger::StopCondition::Operations(each),
                 record,
             )
             .expect("it runs");
-            ran
+            fixture
         }
 
         fn path(&self, name: &str) -> PathBuf {
@@ -366,12 +388,13 @@ mod tests {
 
         fn check(&self) -> Findings {
             let mut findings = Findings::default();
-            check::ledger(&self.path("ledger"), &self.path("record"), &mut findings)
+            check::check_ledger(&self.path("ledger"), &self.path("record"), &mut findings)
                 .expect("readable");
             findings
         }
 
-        /// The record without its last `A` line of worker 0: that operation becomes one in flight.
+        /// Removes worker 0's last `A` line from the record, which turns that operation into one in
+        /// flight.
         fn forget_last_acknowledgement(&self) {
             let record = fs::read_to_string(self.path("record")).expect("a record");
             let mut lines: Vec<&str> = record.lines().collect();
@@ -383,30 +406,30 @@ mod tests {
             fs::write(self.path("record"), lines.join("\n") + "\n").expect("written");
         }
 
-        fn overwrite(&self, file: &str, place: u64, bytes: &[u8]) {
+        fn overwrite(&self, file: &str, position: u64, bytes: &[u8]) {
             let file = OpenOptions::new()
                 .write(true)
                 .open(self.path("ledger").join(file))
                 .expect("there");
-            file.write_all_at(bytes, place).expect("written");
+            file.write_all_at(bytes, position).expect("written");
         }
     }
 
     #[test]
-    fn nothing_lost() {
-        let findings = Ran::new(2000).check();
+    fn intact_ledger_reports_no_loss() {
+        let findings = LedgerRun::new(2000).check();
         assert_eq!(
             (findings.acknowledged, findings.found, findings.lost),
             (4000, 4000, 0)
         );
-        assert!(findings.good() && findings.present > 1000, "{findings:?}");
+        assert!(findings.is_ok() && findings.present > 1000, "{findings:?}");
         assert!(findings.in_flight.is_empty());
     }
 
     #[test]
     fn control_a_lost_append_is_found() {
-        let ran = Ran::new(500);
-        let log = ran.path("ledger/log-1");
+        let fixture = LedgerRun::new(500);
+        let log = fixture.path("ledger/log-1");
         let length = fs::metadata(&log).expect("there").len();
         OpenOptions::new()
             .write(true)
@@ -414,73 +437,73 @@ mod tests {
             .expect("there")
             .set_len(length - 1)
             .expect("cut");
-        let findings = ran.check();
+        let findings = fixture.check();
         assert_eq!(
             (findings.lost, findings.found + 1),
             (1, findings.acknowledged)
         );
         assert!(
-            !findings.good() && findings.problems.len() == 1,
+            !findings.is_ok() && findings.problems.len() == 1,
             "{findings:?}"
         );
     }
 
     #[test]
     fn control_an_altered_append_in_the_middle_is_found() {
-        let ran = Ran::new(500);
-        ran.overwrite("log-0", 40, b"x");
-        assert_eq!(ran.check().lost, 1);
+        let fixture = LedgerRun::new(500);
+        fixture.overwrite("log-0", 40, b"x");
+        assert_eq!(fixture.check().lost, 1);
     }
 
     #[test]
     fn control_a_slot_with_an_older_record_is_found() {
-        let ran = Ran::new(20);
-        let slots = fs::read(ran.path("ledger/slots-0")).expect("there");
-        // Its place right, but another operation's record: what was acknowledged there is not.
-        ran.overwrite("slots-0", 0, &slots[61 * 4096..][..4096]);
-        let findings = ran.check();
+        let fixture = LedgerRun::new(20);
+        let slots = fs::read(fixture.path("ledger/slots-0")).expect("there");
+        // Put another operation's valid record in this slot, so the acknowledged one is missing.
+        fixture.overwrite("slots-0", 0, &slots[61 * 4096..][..4096]);
+        let findings = fixture.check();
         assert_eq!(findings.lost, 1, "{findings:?}");
     }
 
     #[test]
     fn control_a_lost_publication_is_found() {
-        let ran = Ran::new(20);
-        fs::remove_file(ran.path("ledger/doc-1-0")).expect("there");
-        assert_eq!(ran.check().lost, 1);
+        let fixture = LedgerRun::new(20);
+        fs::remove_file(fixture.path("ledger/doc-1-0")).expect("there");
+        assert_eq!(fixture.check().lost, 1);
     }
 
     #[test]
     fn control_an_acknowledgement_that_never_happened_is_found() {
-        let ran = Ran::new(20);
-        let mut record = fs::read_to_string(ran.path("record")).expect("a record");
+        let fixture = LedgerRun::new(20);
+        let mut record = fs::read_to_string(fixture.path("record")).expect("a record");
         record += "S 0 20 append 99999 200 00000000000000000000000000000000\nA 0 20 1000\n";
-        fs::write(ran.path("record"), record).expect("written");
-        let findings = ran.check();
+        fs::write(fixture.path("record"), record).expect("written");
+        let findings = fixture.check();
         assert_eq!((findings.acknowledged, findings.lost), (41, 1));
     }
 
     #[test]
-    fn what_was_in_flight_may_be_whole_torn_or_absent() {
+    fn in_flight_operation_may_be_complete_or_torn() {
         // Operation 6 of each worker is the first append.
-        let ran = Ran::new(7);
-        ran.forget_last_acknowledgement();
-        let findings = ran.check();
+        let fixture = LedgerRun::new(7);
+        fixture.forget_last_acknowledgement();
+        let findings = fixture.check();
         assert!(
-            findings.good() && findings.acknowledged == 13,
+            findings.is_ok() && findings.acknowledged == 13,
             "{findings:?}"
         );
         assert!(
-            findings.in_flight[0].ends_with("is there, whole"),
+            findings.in_flight[0].ends_with("is present and complete"),
             "{findings:?}"
         );
         let log = OpenOptions::new()
             .write(true)
-            .open(ran.path("ledger/log-0"))
+            .open(fixture.path("ledger/log-0"))
             .expect("there");
         log.set_len(10).expect("cut");
-        let findings = ran.check();
+        let findings = fixture.check();
         assert!(
-            findings.good() && findings.in_flight[0].ends_with("in part"),
+            findings.is_ok() && findings.in_flight[0].ends_with("is partly present"),
             "{findings:?}"
         );
     }
@@ -488,22 +511,22 @@ mod tests {
     #[test]
     fn a_torn_publication_is_a_loss_even_in_flight() {
         // Operation 169 publishes document 0 for the second time.
-        let ran = Ran::new(170);
-        ran.forget_last_acknowledgement();
-        assert!(ran.check().good());
-        ran.overwrite("doc-0-0", 100, b"torn");
-        let findings = ran.check();
+        let fixture = LedgerRun::new(170);
+        fixture.forget_last_acknowledgement();
+        assert!(fixture.check().is_ok());
+        fixture.overwrite("doc-0-0", 100, b"torn");
+        let findings = fixture.check();
         assert_eq!(findings.lost, 1, "{findings:?}");
     }
 
     #[test]
-    fn a_record_that_makes_no_sense_is_refused() {
-        let ran = Ran::new(3);
-        fs::write(ran.path("record"), "A 0 5 1\n").expect("written");
+    fn invalid_record_is_rejected() {
+        let fixture = LedgerRun::new(3);
+        fs::write(fixture.path("record"), "A 0 5 1\n").expect("written");
         assert!(
-            check::ledger(
-                &ran.path("ledger"),
-                &ran.path("record"),
+            check::check_ledger(
+                &fixture.path("ledger"),
+                &fixture.path("record"),
                 &mut Findings::default()
             )
             .is_err()
@@ -511,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_is_compared_whole() {
+    fn tree_comparison_finds_changed_and_extra_files() {
         let tmp = tempfile::tempdir().expect("a directory");
         let (root, manifest) = (tmp.path().join("tree"), tmp.path().join("manifest"));
         tree::build(&root, 1234, &manifest).expect("built");
@@ -520,7 +543,7 @@ mod tests {
             check::compare_tree(&root, &manifest, &mut findings).expect("readable");
             findings
         };
-        assert!(compare().good());
+        assert!(compare().is_ok());
         fs::write(root.join("000/03/file-0000300"), "other").expect("written");
         fs::write(root.join("000/extra"), "more").expect("written");
         let findings = compare();
@@ -529,7 +552,7 @@ mod tests {
             (1234, 1233, 1)
         );
         assert!(
-            !findings.good() && findings.problems.len() == 2,
+            !findings.is_ok() && findings.problems.len() == 2,
             "{findings:?}"
         );
     }
@@ -540,19 +563,23 @@ mod tests {
         let record = format!(
             "H 0 node1\nS 0 0 transaction 0 0 {digest}\nA 0 0 5\nS 0 1 transaction 0 0 {digest}\nA 0 1 5\nS 0 2 transaction 0 0 {digest}\nX 0\n"
         );
-        let compare = |there: &[(u32, u64)]| {
+        let compare = |table_rows: &[(u32, u64)]| {
             let mut findings = Findings::default();
-            check::rows(&record, &there.iter().copied().collect(), &mut findings)
-                .expect("a record");
+            check::check_rows(
+                &record,
+                &table_rows.iter().copied().collect(),
+                &mut findings,
+            )
+            .expect("a record");
             findings
         };
         let all = compare(&[(0, 0), (0, 1), (0, 2)]);
         assert!(
-            all.good() && all.acknowledged == 2 && all.in_flight[0].ends_with("is there"),
+            all.is_ok() && all.acknowledged == 2 && all.in_flight[0].ends_with("is present"),
             "{all:?}"
         );
         let lost = compare(&[(0, 1), (1, 0)]);
         assert_eq!((lost.acknowledged, lost.found, lost.lost), (2, 1, 1));
-        assert!(!lost.good());
+        assert!(!lost.is_ok());
     }
 }

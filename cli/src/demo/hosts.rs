@@ -1,13 +1,14 @@
-//! Hosts on one machine: own network, mounts, processes, disk and host name each.
+//! Simulated hosts on one machine. Each has its own network, mount and PID namespaces, disk and
+//! host name.
 //!
-//! Three networks: two between the nodes, and one where the witness and the clients are. Their switches are in the host outside, so that a
-//! cut cable looks to both ends as it would in a rack.
+//! There are three networks: two between the nodes, and one for the witness and the clients. Their
+//! bridges are in the `outside` host, so a cut link looks to both ends as it would in a rack.
 //!
-//! Each disk is a file with a file system in it, mounted inside the host only. The hosts share no file system this way, and removing
-//! 200,000 files is removing two.
+//! Each disk is an image file that is mounted only inside its host. The hosts therefore share no
+//! file system, and cleanup removes two images instead of 200,000 files.
 
 use super::failed;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -18,11 +19,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use testbed::host::Host;
 
-/// What the demo needs from the machine, checked before anything is made.
-pub fn prerequisites() -> Result<(), Failure> {
+/// Checks that this machine can run the demo. Call it before anything is created.
+pub fn check_prerequisites() -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
-        return Err(missing(
-            "it makes network and mount namespaces",
+        return Err(missing_prerequisite(
+            "it creates network and mount namespaces",
             "run it as root",
         ));
     }
@@ -37,226 +38,249 @@ pub fn prerequisites() -> Result<(), Failure> {
             .output()
             .is_err()
         {
-            return Err(missing(
-                &format!("`{program}` is not there"),
+            return Err(missing_prerequisite(
+                &format!("`{program}` was not found"),
                 &format!("install it: apt install {package}"),
             ));
         }
     }
     if !Path::new("/dev/fuse").exists() {
-        return Err(missing("/dev/fuse is not there", "load it: modprobe fuse"));
+        return Err(missing_prerequisite(
+            "/dev/fuse does not exist",
+            "load the kernel module: modprobe fuse",
+        ));
     }
     Ok(())
 }
 
-/// Something of the machine is not there.
-pub fn missing(why: &str, cure: &str) -> Failure {
-    Failure::new(FailureKind::Failed, "the demo cannot run", why, cure)
+/// Returns the error for a missing prerequisite.
+pub fn missing_prerequisite(reason: &str, hint: &str) -> Failure {
+    Failure::new(FailureKind::Failed, "the demo cannot run", reason, hint)
 }
 
-/// With `keep`, the host can outlive this process.
+/// Starts a host. With `keep`, it can outlive this process.
 pub fn start(name: &str, exe: &Path, keep: bool) -> Result<Host, Failure> {
-    let words = ["demo-part", "host", name]
+    let args = ["demo-part", "host", name]
         .into_iter()
         .chain(keep.then_some("--keep"));
     Host::start(|first| {
         first
             .arg(exe)
-            .args(words)
+            .args(args)
             .stderr(Stdio::null())
             .process_group(0)
     })
-    .map_err(|why| match why.kind() {
-        ErrorKind::PermissionDenied => missing(
-            "namespaces are refused",
-            "run it as root, outside of restricted containers",
+    .map_err(|err| match err.kind() {
+        ErrorKind::PermissionDenied => missing_prerequisite(
+            "creating namespaces is not permitted",
+            "run it as root, outside a restricted container",
         ),
-        _ => failed("cannot make a host")(why),
+        _ => failed("cannot create a host")(err),
     })
 }
 
-/// Runs until the demo's end of its input is closed; with `keep` for ever.
-pub fn first_process(name: &str, keep: bool) -> Outcome {
-    // Empty after each boot, and nobody else's.
+/// Runs the init process of a host until the demo closes its stdin, or forever with `keep`.
+pub fn run_init_process(name: &str, keep: bool) -> EngineResult {
+    // Give the host a private `/run` that is empty after each boot.
     let run = testbed::run(
         Command::new("mount").args(["-t", "tmpfs", "run", "/run"]),
         "",
     );
-    run.and_then(|_| testbed::host::first_process(name, keep))
+    run.and_then(|_| testbed::host::run_init(name, keep))
         .map_err(failed("cannot set up a host"))
 }
 
-/// A command in a process group of its own: a terminal's interrupt reaches the demo alone, which then ends everything in order.
-pub fn inside(host: &Host, program: impl AsRef<OsStr>) -> Command {
+/// Returns a command that runs in `host`, in its own process group. Ctrl-C then reaches only the
+/// demo, which shuts everything down cleanly.
+pub fn command_in(host: &Host, program: impl AsRef<OsStr>) -> Command {
     let mut command = host.command(program);
     command.stdin(Stdio::null()).process_group(0);
     command
 }
 
 pub const NETWORKS: usize = 3;
-/// The one with witness and clients.
-const SERVICE: usize = 2;
+/// The index of the network with the witness and the clients.
+const SERVICE_NETWORK: usize = 2;
 
-/// A node's address in a network.
+/// Returns the address of a node on a network.
 pub fn address(network: usize, node: usize) -> String {
     format!("10.99.{network}.{}", node + 1)
 }
 
-/// Of the host outside.
-pub const OUTSIDE: &str = "10.99.2.9";
-/// Moves with the module.
-pub const VIRTUAL: &str = "10.99.2.100";
+/// The address of the `outside` host.
+pub const OUTSIDE_IP: &str = "10.99.2.9";
+/// The module's virtual IP.
+pub const VIRTUAL_IP: &str = "10.99.2.100";
 
-fn port(network: usize, node: usize) -> String {
+fn port_name(network: usize, node: usize) -> String {
     format!("n{}p{network}", node + 1)
 }
 
-/// The switches, and the outside's own address.
-pub fn switches(outside: &Host) -> Result<(), Failure> {
+/// Creates the bridges and assigns the address of the `outside` host.
+pub fn create_bridges(outside: &Host) -> Result<(), Failure> {
     let mut lines = String::new();
     for network in 0..NETWORKS {
         lines += &format!("link add br{network} type bridge\nlink set br{network} up\n");
     }
-    lines += &format!("address add {OUTSIDE}/24 dev br{SERVICE}\n");
-    batch(inside(outside, "ip"), &lines)
+    lines += &format!("address add {OUTSIDE_IP}/24 dev br{SERVICE_NETWORK}\n");
+    run_ip_batch(command_in(outside, "ip"), &lines)
 }
 
-/// Plugs a node in, `eth0` to `eth2`.
-pub fn plug(outside: &Host, host: &Host, node: usize) -> Result<(), Failure> {
-    let (mut cables, mut ports, mut own) = (String::new(), String::new(), String::new());
+/// Connects a node to all networks, as `eth0` to `eth2`.
+pub fn connect_node(outside: &Host, host: &Host, node: usize) -> Result<(), Failure> {
+    let (mut cables, mut ports, mut host_commands) = (String::new(), String::new(), String::new());
     for network in 0..NETWORKS {
-        let port = port(network, node);
+        let port = port_name(network, node);
         cables += &format!(
             "link add {port} netns {} type veth peer name eth{network} netns {}\n",
             outside.pid(),
             host.pid()
         );
         ports += &format!("link set {port} master br{network} up\n");
-        own += &format!(
+        host_commands += &format!(
             "address add {}/24 dev eth{network}\nlink set eth{network} up\n",
             address(network, node)
         );
     }
-    batch(Command::new("ip"), &cables)?;
-    batch(inside(outside, "ip"), &ports)?;
-    batch(inside(host, "ip"), &own)
+    run_ip_batch(Command::new("ip"), &cables)?;
+    run_ip_batch(command_in(outside, "ip"), &ports)?;
+    run_ip_batch(command_in(host, "ip"), &host_commands)
 }
 
-/// The cables of a node: all of them, or those between the nodes.
+/// A selection of a node's links: all of them, or only those between the nodes.
 #[derive(Clone, Copy)]
-pub enum Cables {
+pub enum Links {
     All,
-    Between,
+    BetweenNodes,
 }
 
-/// Pulls them at the switches, or plugs them in again.
-pub fn set(outside: &Host, node: usize, cables: Cables, up: bool) -> Result<(), Failure> {
-    let to = if up { "up" } else { "down" };
-    let count = if matches!(cables, Cables::All) {
+/// Sets a node's links up or down at the bridges.
+pub fn set_links(outside: &Host, node: usize, cables: Links, up: bool) -> Result<(), Failure> {
+    let state = if up { "up" } else { "down" };
+    let count = if matches!(cables, Links::All) {
         NETWORKS
     } else {
-        SERVICE
+        SERVICE_NETWORK
     };
     let lines: String = (0..count)
-        .map(|network| format!("link set {} {to}\n", port(network, node)))
+        .map(|network| format!("link set {} {state}\n", port_name(network, node)))
         .collect();
-    batch(inside(outside, "ip"), &lines)
+    run_ip_batch(command_in(outside, "ip"), &lines)
 }
 
-/// Takes the cables of a dead node away: the kernel may hold on to its ends for a while.
-pub fn unplug(outside: &Host, node: usize) {
+/// Deletes the links of a dead node, because the kernel may keep its veth devices for a while.
+pub fn delete_links(outside: &Host, node: usize) {
     for network in 0..NETWORKS {
-        // Whatever is gone already is no failure.
-        succeeds(inside(outside, "ip").args(["link", "delete", &port(network, node)]));
+        // A link that no longer exists is not an error.
+        succeeds(command_in(outside, "ip").args(["link", "delete", &port_name(network, node)]));
     }
 }
 
-fn batch(mut command: Command, lines: &str) -> Result<(), Failure> {
+fn run_ip_batch(mut command: Command, lines: &str) -> Result<(), Failure> {
     let output =
         testbed::output(command.args(["-batch", "-"]), lines).map_err(failed("cannot run `ip`"))?;
     if output.status.success() {
         return Ok(());
     }
-    let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    let cure = "check that the kernel has veth and bridge (modprobe veth bridge)";
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let hint = "check that the kernel has veth and bridge (modprobe veth bridge)";
     Err(Failure::new(
         FailureKind::Failed,
         "cannot connect the hosts",
-        why,
-        cure,
+        stderr,
+        hint,
     ))
 }
 
-/// Room for the ledger, a journal, and whatever an engine keeps.
-const BASE: u64 = 1 << 30;
-/// How long a dead host's disk is waited for.
-const RELEASE_LOOKS: usize = 500;
-const RELEASE_PAUSE: Duration = Duration::from_millis(20);
-/// Room for a file of the tree and a copy.
-const PER_FILE: u64 = 12 * 1024;
+/// The base size of a disk in bytes, for the ledger, the journal and the engine's metadata.
+const BASE_DISK_SIZE: u64 = 1 << 30;
+/// The number of polls for the release of a dead host's disk.
+const RELEASE_POLLS: usize = 500;
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The space in bytes for one file of the tree and a copy of it.
+const BYTES_PER_FILE: u64 = 12 * 1024;
 
-/// Mounts a new disk at `point`. `false` where there are no loop devices: then `point` shows the directory `instead`.
-pub fn attach_or(host: &Host, image: &Path, instead: &Path, point: &Path, files: u32) -> bool {
-    if attach(host, image, point, files) {
+/// Creates a disk and mounts it at `mount_point`. If loop devices are unavailable, bind-mounts the
+/// directory `fallback_dir` instead and returns false.
+pub fn attach_disk_or_bind(
+    host: &Host,
+    image: &Path,
+    fallback_dir: &Path,
+    mount_point: &Path,
+    files: u32,
+) -> bool {
+    if attach_new_disk(host, image, mount_point, files) {
         return true;
     }
-    let _ = fs::create_dir_all(instead);
-    succeeds(inside(host, "mount").arg("--bind").arg(instead).arg(point));
+    let _ = fs::create_dir_all(fallback_dir);
+    succeeds(
+        command_in(host, "mount")
+            .arg("--bind")
+            .arg(fallback_dir)
+            .arg(mount_point),
+    );
     false
 }
 
-/// Mounts a disk that was made before: the host was away.
-pub fn again(host: &Host, image: &Path, instead: &Path, point: &Path) -> bool {
+/// Mounts the existing disk of a host that has rebooted. Returns true on success.
+pub fn reattach_disk(host: &Host, image: &Path, fallback_dir: &Path, mount_point: &Path) -> bool {
     if !image.exists() {
-        return succeeds(inside(host, "mount").arg("--bind").arg(instead).arg(point));
+        return succeeds(
+            command_in(host, "mount")
+                .arg("--bind")
+                .arg(fallback_dir)
+                .arg(mount_point),
+        );
     }
-    // The kernel lets go of a dead host's mounts in its own time, and a disk must not be mounted twice.
-    let free = || answer(Command::new("losetup").arg("--associated").arg(image)).is_none();
-    (0..RELEASE_LOOKS).any(|_| {
-        free() || {
-            std::thread::sleep(RELEASE_PAUSE);
+    // The kernel releases a dead host's mounts asynchronously, and a disk must not be mounted
+    // twice.
+    let is_released =
+        || command_output(Command::new("losetup").arg("--associated").arg(image)).is_none();
+    (0..RELEASE_POLLS).any(|_| {
+        is_released() || {
+            std::thread::sleep(RELEASE_POLL_INTERVAL);
             false
         }
-    }) && mount(host, image, point)
+    }) && mount_image(host, image, mount_point)
 }
 
-fn attach(host: &Host, image: &Path, point: &Path, files: u32) -> bool {
-    let size = BASE + u64::from(files) * PER_FILE;
-    let made = File::create(image)
+fn attach_new_disk(host: &Host, image: &Path, mount_point: &Path, files: u32) -> bool {
+    let size = BASE_DISK_SIZE + u64::from(files) * BYTES_PER_FILE;
+    let created = File::create(image)
         .and_then(|file| file.set_len(size))
         .is_ok()
-        && format(image, files);
-    let mounted = made && mount(host, image, point);
+        && format_image(image, files);
+    let mounted = created && mount_image(host, image, mount_point);
     if !mounted {
         let _ = fs::remove_file(image);
     }
     mounted
 }
 
-fn mount(host: &Host, image: &Path, point: &Path) -> bool {
-    // Direct: otherwise each fsync inside flushes whatever is dirty in the whole image.
-    let Some(device) = answer(
-        inside(host, "losetup")
+fn mount_image(host: &Host, image: &Path, mount_point: &Path) -> bool {
+    // Use direct I/O. Otherwise each fsync in the host would flush all dirty pages of the image.
+    let Some(device) = command_output(
+        command_in(host, "losetup")
             .args(["--direct-io=on", "--find", "--show"])
             .arg(image),
     ) else {
         return false;
     };
     let mounted = succeeds(
-        inside(host, "mount")
+        command_in(host, "mount")
             .args(["-t", "ext4", &device])
-            .arg(point),
+            .arg(mount_point),
     );
-    // Takes effect when the host's mounts are gone.
-    succeeds(inside(host, "losetup").args(["--detach", &device]));
+    // The detach takes effect when the host's mounts are gone.
+    succeeds(command_in(host, "losetup").args(["--detach", &device]));
     mounted
 }
 
-fn answer(command: &mut Command) -> Option<String> {
-    Some(testbed::run(command, "").ok()?.trim().to_owned()).filter(|answer| !answer.is_empty())
+fn command_output(command: &mut Command) -> Option<String> {
+    Some(testbed::run(command, "").ok()?.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-fn format(image: &Path, files: u32) -> bool {
+fn format_image(image: &Path, files: u32) -> bool {
     let inodes = (u64::from(files) * 5 / 4 + 50_000).to_string();
     let options = [
         "-q",

@@ -1,27 +1,32 @@
-//! The ledger application: workers that write, and tell the outside what was acknowledged.
+//! The ledger application: a write workload that reports which operations were acknowledged.
 //!
-//! A worker does one operation after the other. Before each it prints `S WORKER N KIND PLACE LENGTH DIGEST`,
-//! after the system calls returned `A WORKER N NANOSECONDS`. Kinds, and what `PLACE` means:
-//! * `slot`: 4 KiB in place at byte PLACE of `slots-WORKER`; `durable` the same and fdatasync;
-//! * `append`: LENGTH bytes at the end, which is byte PLACE, of `log-WORKER`;
-//! * `publish`: a new file is written, then renamed over `doc-WORKER-PLACE`.
+//! A worker performs one operation at a time. Before each, it prints `S WORKER N KIND PLACE LENGTH
+//! DIGEST`. After the system calls have returned, it prints `A WORKER N NANOSECONDS`. The kinds
+//! are:
 //!
-//! A record is `USLEDGR1`, worker u32, zero u32, N u64, length u32, zero u32 (little endian), filling, and
-//! the first 16 bytes of the BLAKE3 digest of all that. `check.rs` reads it with code of its own.
+//! - `slot`: overwrite 4 KiB at byte offset PLACE of `slots-WORKER`.
+//! - `durable`: the same, followed by fdatasync.
+//! - `append`: append LENGTH bytes to `log-WORKER`, whose size is PLACE.
+//! - `publish`: write a new file and rename it over `doc-WORKER-PLACE`.
 //!
-//! The ledger application as a service: does on its files what clients ask for, and answers when it is done.
+//! A record consists of `USLEDGR1`, worker (u32), zero (u32), N (u64), length (u32) and zero (u32),
+//! all little endian, then filler, and the first 16 bytes of the BLAKE3 digest of everything
+//! before. `check.rs` parses it with independent code.
 //!
-//! It greets with `HOST RUN`, one line. A request is a line `WORKER KIND PLACE LENGTH` and the record; the answer is a line:
-//! the nanoseconds that the system calls took, or `E REASON`. Each connection is one worker, with files of its own.
+//! # Server
+//! The server performs the operations that clients request, and responds when they are complete. It
+//! greets with the line `HOST RUN`. A request is the line `WORKER KIND PLACE LENGTH`, followed by
+//! the record. The response is one line with the duration of the system calls in nanoseconds, or `E
+//! REASON`. Each connection is one worker with its own files.
 //!
-//! A client of the ledger application: it knows the virtual address and nothing else.
-//!
-//! It says what `ledger.rs` says, and `H WORKER HOST` when a connection serves, `X WORKER` when it is over. A worker is
-//! one connection: after a loss the next one writes files of its own, so that what was acknowledged before can be
-//! compared while work goes on. Ends when its input does.
+//! # Client
+//! The client knows only the virtual address. It prints the same lines as a local worker, and also
+//! `H WORKER HOST` when a connection is established and `X WORKER` when it closes. After a lost
+//! connection, a new worker writes to new files, so that earlier acknowledged data can be checked
+//! while the workload continues. The client exits when its stdin is closed.
 
-use super::{failed, together};
-use fsrepl::node::options::Outcome;
+use super::{failed, run_parallel};
+use fsrepl::node::options::EngineResult;
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -38,55 +43,60 @@ const SLOTS: u64 = 64;
 const DOCUMENTS: u64 = 16;
 const HEADER: usize = 32;
 const DIGEST: usize = 16;
-/// Every so many operations, one waits for the disks.
+/// One in this many operations waits for the disks.
 const DURABLE_EVERY: u64 = 250;
 
-/// When a worker stops.
+/// The condition on which a worker stops.
 #[derive(Clone, Copy, Debug)]
-pub enum Until {
+pub enum StopCondition {
     Time(Instant),
     #[cfg(test)]
     Operations(u64),
 }
 
-impl Until {
-    fn reached(self, _done: u64) -> bool {
+impl StopCondition {
+    fn is_reached(self, _done: u64) -> bool {
         match self {
-            Until::Time(end) => Instant::now() >= end,
+            StopCondition::Time(end) => Instant::now() >= end,
             #[cfg(test)]
-            Until::Operations(wanted) => _done >= wanted,
+            StopCondition::Operations(wanted) => _done >= wanted,
         }
     }
 }
 
-/// Runs `workers` workers beneath `dir`; what they say goes to `out`, whole lines in one write.
-pub fn run(dir: &Path, workers: u32, until: Until, out: impl Write + Send) -> io::Result<()> {
+/// Runs `workers` workers in `dir`. Their report lines go to `out`, each in a single write.
+pub fn run(
+    dir: &Path,
+    workers: u32,
+    until: StopCondition,
+    out: impl Write + Send,
+) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let out = Mutex::new(out);
-    together(workers, |id| Worker::open(dir, id)?.run(until, &out)).map(drop)
+    run_parallel(workers, |id| Worker::open(dir, id)?.run(until, &out)).map(drop)
 }
 
 struct Worker {
     id: u32,
-    store: Store,
+    store: WorkerFiles,
     log_end: u64,
 }
 
 /// The files of one worker.
-pub struct Store {
+pub struct WorkerFiles {
     id: u32,
     dir: PathBuf,
     slots: File,
     log: File,
 }
 
-/// An operation before it is done.
+/// A planned operation.
 pub struct Operation {
-    /// See above.
+    /// The kind of operation, as listed in the module documentation.
     pub kind: &'static str,
-    /// See above.
-    pub place: u64,
-    /// What is written.
+    /// The byte offset, or the document number for `publish`.
+    pub position: u64,
+    /// The data to write.
     pub record: Vec<u8>,
 }
 
@@ -94,34 +104,40 @@ impl Worker {
     fn open(dir: &Path, id: u32) -> io::Result<Worker> {
         Ok(Worker {
             id,
-            store: Store::open(dir, id)?,
+            store: WorkerFiles::open(dir, id)?,
             log_end: 0,
         })
     }
 
-    fn run(&mut self, until: Until, out: &Mutex<impl Write>) -> io::Result<()> {
-        let mut said = String::new();
+    fn run(&mut self, until: StopCondition, out: &Mutex<impl Write>) -> io::Result<()> {
+        let mut pending_lines = String::new();
         let mut n = 0;
-        while !until.reached(n) {
-            let operation = plan(self.id, n, &mut self.log_end);
-            let _ = writeln!(said, "{}", announce(self.id, n, &operation));
-            say(out, &mut said)?;
+        while !until.is_reached(n) {
+            let operation = plan_operation(self.id, n, &mut self.log_end);
+            let _ = writeln!(pending_lines, "{}", start_line(self.id, n, &operation));
+            flush_lines(out, &mut pending_lines)?;
             let start = Instant::now();
             self.store
-                .perform(operation.kind, operation.place, &operation.record)?;
-            // Goes out with the next announcement: one write for both.
-            let _ = writeln!(said, "A {} {n} {}", self.id, start.elapsed().as_nanos());
+                .perform(operation.kind, operation.position, &operation.record)?;
+            // This line is sent with the next announcement, to save a write.
+            let _ = writeln!(
+                pending_lines,
+                "A {} {n} {}",
+                self.id,
+                start.elapsed().as_nanos()
+            );
             n += 1;
         }
-        say(out, &mut said)
+        flush_lines(out, &mut pending_lines)
     }
 }
 
-/// What worker `id` does as its operation `n`. `log_end`: where its log ends, and will end then.
-pub fn plan(id: u32, n: u64, log_end: &mut u64) -> Operation {
-    let (kind, place, length) = match n % 10 {
-        _ if n % DURABLE_EVERY == DURABLE_EVERY - 1 => ("durable", slot_of(n), SLOT),
-        0..=5 => ("slot", slot_of(n), SLOT),
+/// Returns operation number `n` of worker `id`. `log_end` is the size of its log, and is advanced
+/// for an append.
+pub fn plan_operation(id: u32, n: u64, log_end: &mut u64) -> Operation {
+    let (kind, position, length) = match n % 10 {
+        _ if n % DURABLE_EVERY == DURABLE_EVERY - 1 => ("durable", slot_offset(n), SLOT),
+        0..=5 => ("slot", slot_offset(n), SLOT),
         6..=8 => ("append", *log_end, 100 + (n * 37 % 800) as usize),
         _ => (
             "publish",
@@ -134,19 +150,19 @@ pub fn plan(id: u32, n: u64, log_end: &mut u64) -> Operation {
     }
     Operation {
         kind,
-        place,
-        record: record(id, n, length),
+        position,
+        record: build_record(id, n, length),
     }
 }
 
-/// The line before an operation.
-pub fn announce(id: u32, n: u64, operation: &Operation) -> String {
+/// Returns the `S` line that is printed before an operation.
+pub fn start_line(id: u32, n: u64, operation: &Operation) -> String {
     let record = &operation.record;
     let digest = &record[record.len() - DIGEST..];
     let mut line = format!(
         "S {id} {n} {} {} {} ",
         operation.kind,
-        operation.place,
+        operation.position,
         record.len()
     );
     digest.iter().for_each(|byte| {
@@ -155,9 +171,9 @@ pub fn announce(id: u32, n: u64, operation: &Operation) -> String {
     line
 }
 
-impl Store {
-    /// New files in `dir`.
-    pub fn open(dir: &Path, id: u32) -> io::Result<Store> {
+impl WorkerFiles {
+    /// Creates the files of worker `id` in `dir`.
+    pub fn open(dir: &Path, id: u32) -> io::Result<WorkerFiles> {
         let slots = OpenOptions::new()
             .create_new(true)
             .write(true)
@@ -166,7 +182,7 @@ impl Store {
             .create_new(true)
             .append(true)
             .open(dir.join(format!("log-{id}")))?;
-        Ok(Store {
+        Ok(WorkerFiles {
             id,
             dir: dir.into(),
             slots,
@@ -174,13 +190,13 @@ impl Store {
         })
     }
 
-    /// Does it; when it returns, the operating system has acknowledged it.
-    pub fn perform(&mut self, kind: &str, place: u64, record: &[u8]) -> io::Result<()> {
+    /// Performs an operation. The operating system has acknowledged it when this returns.
+    pub fn perform(&mut self, kind: &str, position: u64, record: &[u8]) -> io::Result<()> {
         match kind {
             "append" => self.log.write_all(record),
-            "publish" => self.publish(place, record),
+            "publish" => self.publish(position, record),
             kind => {
-                self.slots.write_all_at(record, place)?;
+                self.slots.write_all_at(record, position)?;
                 if kind == "durable" {
                     self.slots.sync_data()
                 } else {
@@ -201,12 +217,13 @@ impl Store {
     }
 }
 
-/// Not simply the next slot: 61 has no factor in common with the number of slots.
-fn slot_of(n: u64) -> u64 {
+/// Returns the byte offset of the slot for operation `n`. 61 is coprime to the number of slots, so
+/// all slots are visited in a scattered order.
+fn slot_offset(n: u64) -> u64 {
     n * 61 % SLOTS * SLOT as u64
 }
 
-fn record(worker: u32, n: u64, length: usize) -> Vec<u8> {
+fn build_record(worker: u32, n: u64, length: usize) -> Vec<u8> {
     let mut record = Vec::with_capacity(length);
     record.extend_from_slice(b"USLEDGR1");
     record.extend_from_slice(&worker.to_le_bytes());
@@ -222,25 +239,27 @@ fn record(worker: u32, n: u64, length: usize) -> Vec<u8> {
     record
 }
 
-/// One write for whole lines: a pipe takes them all or none, so that a killed worker leaves no half line.
-fn say(out: &Mutex<impl Write>, said: &mut String) -> io::Result<()> {
+/// Writes the buffered lines in one call. A small write to a pipe is atomic, so a killed worker
+/// leaves no partial line.
+fn flush_lines(out: &Mutex<impl Write>, pending_lines: &mut String) -> io::Result<()> {
     let mut out = out.lock().unwrap_or_else(PoisonError::into_inner);
-    out.write_all(said.as_bytes())?;
+    out.write_all(pending_lines.as_bytes())?;
     out.flush()?;
-    said.clear();
+    pending_lines.clear();
     Ok(())
 }
 
-/// Longest record of the ledger; a request for more is nonsense.
-const RECORD: usize = 64 * 1024;
-/// An address that was just added may not be usable at once.
-const BIND: Duration = Duration::from_secs(5);
+/// The maximum length of a record in bytes. A request for more is invalid.
+const MAX_RECORD_LEN: usize = 64 * 1024;
+/// The time for which binding is retried, because a newly added address may not be usable
+/// immediately.
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves until it is killed.
-pub fn server(dir: &Path, listen: SocketAddr) -> Outcome {
-    let cannot = failed("the ledger application cannot serve");
-    fs::create_dir_all(dir).map_err(cannot)?;
-    let host = fs::read_to_string("/proc/sys/kernel/hostname").map_err(cannot)?;
+/// Runs the ledger server until the process is killed.
+pub fn run_server(dir: &Path, listen: SocketAddr) -> EngineResult {
+    let to_failure = failed("the ledger application cannot serve");
+    fs::create_dir_all(dir).map_err(to_failure)?;
+    let host = fs::read_to_string("/proc/sys/kernel/hostname").map_err(to_failure)?;
     let greeting: Arc<str> = format!(
         "{} {}-{:?}\n",
         host.trim(),
@@ -249,24 +268,24 @@ pub fn server(dir: &Path, listen: SocketAddr) -> Outcome {
     )
     .replace(": ", ":")
     .into();
-    let listener = bind(listen).map_err(cannot)?;
+    let listener = bind_with_retry(listen).map_err(to_failure)?;
     loop {
         let Ok((client, _)) = listener.accept() else {
             continue;
         };
         let (dir, greeting) = (dir.to_owned(), greeting.clone());
         std::thread::spawn(move || {
-            // A client that is gone needs no answer.
+            // An error only closes this client's connection.
             let _ = serve(client, dir, &greeting);
         });
     }
 }
 
-fn bind(listen: SocketAddr) -> io::Result<TcpListener> {
-    let until = Instant::now() + BIND;
+fn bind_with_retry(listen: SocketAddr) -> io::Result<TcpListener> {
+    let deadline = Instant::now() + BIND_TIMEOUT;
     loop {
         match TcpListener::bind(listen) {
-            Err(_) if Instant::now() < until => std::thread::sleep(Duration::from_millis(10)),
+            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(10)),
             bound => return bound,
         }
     }
@@ -274,19 +293,20 @@ fn bind(listen: SocketAddr) -> io::Result<TcpListener> {
 
 fn serve(client: TcpStream, dir: PathBuf, greeting: &str) -> io::Result<()> {
     client.set_nodelay(true)?;
-    let mut answers = client.try_clone()?;
-    answers.write_all(greeting.as_bytes())?;
+    let mut responses = client.try_clone()?;
+    responses.write_all(greeting.as_bytes())?;
     let mut requests = BufReader::new(client);
     let (mut store, mut line, mut record) = (None, String::new(), Vec::new());
     while requests.read_line(&mut line)? > 0 {
-        let (worker, kind, place, length) = request(&line).ok_or(io::ErrorKind::InvalidData)?;
+        let (worker, kind, position, length) =
+            parse_request(&line).ok_or(io::ErrorKind::InvalidData)?;
         record.resize(length, 0);
         requests.read_exact(&mut record)?;
-        match perform(&mut store, &dir, worker, &kind, place, &record) {
-            Ok(time) => answers.write_all(format!("{}\n", time.as_nanos()).as_bytes())?,
-            Err(why) => {
-                answers.write_all(format!("E {why}\n").as_bytes())?;
-                return Err(why);
+        match perform(&mut store, &dir, worker, &kind, position, &record) {
+            Ok(time) => responses.write_all(format!("{}\n", time.as_nanos()).as_bytes())?,
+            Err(err) => {
+                responses.write_all(format!("E {err}\n").as_bytes())?;
+                return Err(err);
             }
         }
         line.clear();
@@ -295,114 +315,120 @@ fn serve(client: TcpStream, dir: PathBuf, greeting: &str) -> io::Result<()> {
 }
 
 fn perform(
-    store: &mut Option<Store>,
+    store: &mut Option<WorkerFiles>,
     dir: &Path,
     worker: u32,
     kind: &str,
-    place: u64,
+    position: u64,
     record: &[u8],
 ) -> io::Result<Duration> {
     let start = Instant::now();
     let store = match store {
         Some(store) => store,
-        None => store.insert(Store::open(dir, worker)?),
+        None => store.insert(WorkerFiles::open(dir, worker)?),
     };
-    store.perform(kind, place, record)?;
+    store.perform(kind, position, record)?;
     Ok(start.elapsed())
 }
 
-fn request(line: &str) -> Option<(u32, String, u64, usize)> {
-    let mut words = line.split_whitespace();
+fn parse_request(line: &str) -> Option<(u32, String, u64, usize)> {
+    let mut fields = line.split_whitespace();
     let request = (
-        words.next()?.parse().ok()?,
-        words.next()?.to_owned(),
-        words.next()?.parse().ok()?,
-        words.next()?.parse().ok()?,
+        fields.next()?.parse().ok()?,
+        fields.next()?.to_owned(),
+        fields.next()?.parse().ok()?,
+        fields.next()?.parse().ok()?,
     );
-    (request.3 <= RECORD).then_some(request)
+    (request.3 <= MAX_RECORD_LEN).then_some(request)
 }
 
-/// Longest that one attempt to connect takes.
-const CONNECT: Duration = Duration::from_millis(100);
-/// Silence after which a client looks whether somebody else serves.
-const SILENCE: Duration = Duration::from_millis(100);
-/// Between two attempts.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The timeout for one connection attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
+/// The time without a response after which a client checks whether another server has taken over.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
+/// The delay between connection attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Set when the demo has closed this process' input.
-pub fn until_told() -> Arc<AtomicBool> {
-    let told = Arc::new(AtomicBool::new(false));
-    let flag = told.clone();
+/// Returns a flag that is set when the demo closes this process's stdin.
+pub fn stop_on_stdin_close() -> Arc<AtomicBool> {
+    let stop = Arc::new(AtomicBool::new(false));
+    let flag = stop.clone();
     std::thread::spawn(move || {
         let _ = io::stdin().read_to_end(&mut Vec::new());
         flag.store(true, Relaxed);
     });
-    told
+    stop
 }
 
-/// Whole lines in one write.
-pub fn client_say(line: &str) -> io::Result<()> {
+/// Prints complete lines in a single write.
+pub fn print_lines(line: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(line.as_bytes())?;
     out.flush()
 }
 
-/// Works until it is told to end.
-pub fn client(to: SocketAddr, workers: u32) -> Outcome {
-    let (told, next) = (until_told(), AtomicU32::new(0));
+/// Runs the ledger client until its stdin is closed.
+pub fn run_client(to: SocketAddr, workers: u32) -> EngineResult {
+    let (stop, next) = (stop_on_stdin_close(), AtomicU32::new(0));
     let work = |_| -> io::Result<()> {
         let mut server = None;
-        while !told.load(Relaxed) {
-            match server.take().or_else(|| Server::find(to)) {
-                Some(found) => server = session(found, to, next.fetch_add(1, Relaxed), &told)?,
-                None => std::thread::sleep(PAUSE),
+        while !stop.load(Relaxed) {
+            match server.take().or_else(|| ServerConnection::connect(to)) {
+                Some(found) => server = run_session(found, to, next.fetch_add(1, Relaxed), &stop)?,
+                None => std::thread::sleep(RETRY_DELAY),
             }
         }
         Ok(())
     };
-    together(workers, work)
+    run_parallel(workers, work)
         .map(drop)
-        .map_err(failed("the ledger's client ended"))
+        .map_err(failed("the ledger client failed"))
 }
 
-/// A connection to whoever serves.
-struct Server {
+/// A connection to the current server.
+struct ServerConnection {
     host: String,
     run: String,
-    answers: BufReader<TcpStream>,
+    responses: BufReader<TcpStream>,
 }
 
-impl Server {
-    fn find(to: SocketAddr) -> Option<Server> {
-        let stream = TcpStream::connect_timeout(&to, CONNECT).ok()?;
+impl ServerConnection {
+    fn connect(to: SocketAddr) -> Option<ServerConnection> {
+        let stream = TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).ok()?;
         stream.set_nodelay(true).ok()?;
-        stream.set_read_timeout(Some(SILENCE)).ok()?;
-        let (mut answers, mut greeting) = (BufReader::new(stream), String::new());
-        answers.read_line(&mut greeting).ok()?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
+        let (mut responses, mut greeting) = (BufReader::new(stream), String::new());
+        responses.read_line(&mut greeting).ok()?;
         let (host, run) = greeting.trim_end().split_once(' ')?;
-        Some(Server {
+        Some(ServerConnection {
             host: host.to_owned(),
             run: run.to_owned(),
-            answers,
+            responses,
         })
     }
 
-    /// The answer; none when the connection is over. When somebody else serves meanwhile, it is `successor`.
-    fn answer(&mut self, to: SocketAddr, successor: &mut Option<Server>) -> Option<u64> {
-        let mut answer = Vec::new();
+    /// Reads a response, which is a duration in nanoseconds. Returns `None` if the connection has
+    /// ended. If another server has taken over, the new connection is stored in `successor`.
+    fn read_response(
+        &mut self,
+        to: SocketAddr,
+        successor: &mut Option<ServerConnection>,
+    ) -> Option<u64> {
+        let mut response = Vec::new();
         loop {
-            match self.answers.read_until(b'\n', &mut answer) {
-                Ok(_) if answer.ends_with(b"\n") => {
-                    return std::str::from_utf8(&answer).ok()?.trim().parse().ok();
+            match self.responses.read_until(b'\n', &mut response) {
+                Ok(_) if response.ends_with(b"\n") => {
+                    return std::str::from_utf8(&response).ok()?.trim().parse().ok();
                 }
                 Ok(_) => return None,
-                Err(why)
+                Err(err)
                     if matches!(
-                        why.kind(),
+                        err.kind(),
                         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
                     ) =>
                 {
-                    *successor = Server::find(to).filter(|other| other.run != self.run);
+                    *successor =
+                        ServerConnection::connect(to).filter(|other| other.run != self.run);
                     if successor.is_some() {
                         return None;
                     }
@@ -413,38 +439,38 @@ impl Server {
     }
 }
 
-/// One connection to its end; who serves next, if that is known.
-fn session(
-    mut server: Server,
+/// Uses one connection until it ends. Returns the connection to the next server, if one was found.
+fn run_session(
+    mut server: ServerConnection,
     to: SocketAddr,
     id: u32,
-    told: &AtomicBool,
-) -> io::Result<Option<Server>> {
-    client_say(&format!("H {id} {}\n", server.host))?;
+    stop: &AtomicBool,
+) -> io::Result<Option<ServerConnection>> {
+    print_lines(&format!("H {id} {}\n", server.host))?;
     let (mut n, mut log_end, mut successor) = (0, 0, None);
-    while !told.load(Relaxed) {
-        let operation = plan(id, n, &mut log_end);
-        client_say(&format!("{}\n", announce(id, n, &operation)))?;
+    while !stop.load(Relaxed) {
+        let operation = plan_operation(id, n, &mut log_end);
+        print_lines(&format!("{}\n", start_line(id, n, &operation)))?;
         let mut request = format!(
             "{id} {} {} {}\n",
             operation.kind,
-            operation.place,
+            operation.position,
             operation.record.len()
         )
         .into_bytes();
         request.extend_from_slice(&operation.record);
-        let answer = match server.answers.get_mut().write_all(&request) {
-            Ok(()) => server.answer(to, &mut successor),
+        let response = match server.responses.get_mut().write_all(&request) {
+            Ok(()) => server.read_response(to, &mut successor),
             Err(_) => None,
         };
-        let Some(nanoseconds) = answer else { break };
-        client_say(&format!("A {id} {n} {nanoseconds}\n"))?;
+        let Some(nanoseconds) = response else { break };
+        print_lines(&format!("A {id} {n} {nanoseconds}\n"))?;
         n += 1;
     }
     if n == 0 {
-        // It answers, and cannot work.
-        std::thread::sleep(SILENCE);
+        // The server accepts connections but fails requests, so avoid a busy loop.
+        std::thread::sleep(RESPONSE_TIMEOUT);
     }
-    client_say(&format!("X {id}\n"))?;
+    print_lines(&format!("X {id}\n"))?;
     Ok(successor)
 }

@@ -1,50 +1,58 @@
-//! `understudy demo`: a cluster of two hosts on this machine, an application, what can go wrong, and the proof that nothing
-//! acknowledged was lost.
+//! `understudy demo` runs a two-host cluster with an application on this machine, injects failures,
+//! and verifies that no acknowledged write was lost.
 //!
 //! ```text
-//! steps.rs  the story                      app.rs     the applications     show.rs            what is printed
-//! stage.rs  all that is made and removed   ledger.rs  one made for this    check.rs, tree.rs  judges
-//! hosts.rs  the machines                   sql.rs     databases            acknowledged.rs    the outside
+//! steps.rs         the scenario
+//! stage.rs         setup and teardown
+//! hosts.rs         the simulated hosts
+//! app.rs           the applications: ledger.rs (built for the demo) and sql.rs (databases)
+//! acknowledged.rs  the clients' record of acknowledgements
+//! check.rs         independent checkers, with tree.rs
+//! show.rs          output
 //! ```
 
 mod acknowledged;
 mod app;
 mod check;
+mod environment;
 mod hosts;
 mod ledger;
 mod node;
 mod show;
 mod sql;
-mod stage;
 mod steps;
 mod tree;
 
 use crate::args::{DemoArgs, DemoPart};
 use crate::output;
-use app::{App, Work};
+use app::{App, Workload};
 use check::Findings;
-use fsrepl::node::options::Outcome;
+use environment::DemoEnv;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
-use show::Show;
+use show::DemoOutput;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use stage::Stage;
 use std::io;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Tells the story; everything it made is removed when it returns, in whatever way, unless it is to be kept.
-pub fn run(args: &DemoArgs, json: bool) -> Outcome {
-    hosts::prerequisites()?;
-    let app = App::of(args.app);
-    app.installed()?;
-    let mut show = Show::new(json, app);
-    let mut stage = Stage::set(args)?;
-    let outcome = play(&mut stage, app, args, &mut show);
-    show.settled();
+/// Runs the demo. Everything that it creates is removed when it returns, also after an error,
+/// unless `--keep` is given.
+pub fn run(args: &DemoArgs, json: bool) -> EngineResult {
+    hosts::check_prerequisites()?;
+    let app = App::from_arg(args.app);
+    app.check_installed()?;
+    let mut show = DemoOutput::new(json, app);
+    let mut stage = DemoEnv::create(args)?;
+    let outcome = run_scenario(&mut stage, app, args, &mut show);
+    show.clear_progress();
     if args.keep {
-        stage.keep().into_iter().for_each(|line| show.say(line));
+        stage
+            .keep()
+            .into_iter()
+            .for_each(|line| show.print_line(line));
     } else {
         drop(stage);
     }
@@ -54,94 +62,102 @@ pub fn run(args: &DemoArgs, json: bool) -> Outcome {
     outcome
 }
 
-fn play(stage: &mut Stage, app: App, args: &DemoArgs, show: &mut Show) -> Outcome {
+fn run_scenario(
+    stage: &mut DemoEnv,
+    app: App,
+    args: &DemoArgs,
+    show: &mut DemoOutput,
+) -> EngineResult {
     let begun = Instant::now();
-    steps::hosts(stage, show);
+    steps::describe_hosts(stage, show);
     if app == App::Ledger {
-        steps::tree(stage, args.files, show)?;
+        steps::write_tree(stage, args.files, show)?;
     }
     app.prepare(stage)?;
-    stage.module(&app.files(&stage.places)?)?;
-    steps::start(stage, args.files, show)?;
-    show.step(
+    stage.write_module(&app.module_files(&stage.paths)?)?;
+    steps::start_cluster(stage, args.files, show)?;
+    show.print_step(
         "application",
         format!(
             "{} with {} clients of {}",
             app.title(),
             app::WORKERS,
-            hosts::VIRTUAL
+            hosts::VIRTUAL_IP
         ),
     );
     if app == App::Ledger {
-        steps::plain(stage, show)?;
+        steps::measure_baseline(stage, show)?;
     } else {
-        show.say("");
-        show.latency_heading();
+        show.print_line("");
+        show.print_latency_heading();
     }
-    let mut work = Work::start(stage, app)?;
-    steps::live(stage, &mut work, args.seconds, show)?;
-    steps::loss(stage, &mut work, app, show)?;
-    steps::comeback(
+    let mut work = Workload::start(stage, app)?;
+    steps::measure_replicated(stage, &mut work, args.seconds, show)?;
+    steps::fail_primary(stage, &mut work, app, show)?;
+    steps::rejoin_node(
         stage,
         &mut work,
         0,
         (app == App::Ledger).then_some(args.files),
         show,
     )?;
-    steps::swap(stage, &mut work, 0, show)?;
-    steps::cut(stage, &mut work, show)?;
-    steps::compare(stage, work, app, show)?;
-    show.fact("seconds", begun.elapsed().as_secs_f64());
-    show.limits(app, begun.elapsed());
+    steps::switch_over(stage, &mut work, 0, show)?;
+    steps::partition_nodes(stage, &mut work, show)?;
+    steps::verify_results(stage, work, app, show)?;
+    show.add_result("seconds", begun.elapsed().as_secs_f64());
+    show.print_conclusion(app, begun.elapsed());
     Ok(())
 }
 
-/// What a process inside a host answers.
-fn answer<T: serde::de::DeserializeOwned>(
+/// Runs a command inside a host and parses its JSON output.
+fn run_for_json<T: serde::de::DeserializeOwned>(
     command: &mut Command,
-    what: &'static str,
+    operation: &'static str,
 ) -> Result<T, Failure> {
-    let output = command.output().map_err(failed(what))?;
+    let output = command.output().map_err(failed(operation))?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
-        let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         Failure::new(
             FailureKind::Failed,
-            what,
-            why,
+            operation,
+            reason,
             "run the demo again with UNDERSTUDY_LOG=debug",
         )
     })
 }
 
-fn verdict(findings: &Findings) -> Outcome {
-    if findings.good() && findings.acknowledged > 0 {
+fn check_findings(findings: &Findings) -> EngineResult {
+    if findings.is_ok() && findings.acknowledged > 0 {
         return Ok(());
     }
-    let why = match findings.problems.first() {
+    let reason = match findings.problems.first() {
         Some(problem) => problem.clone(),
-        None if findings.acknowledged == 0 => "nothing was acknowledged at all".into(),
+        None if findings.acknowledged == 0 => "no operation was acknowledged".into(),
         None => format!("{} lost", findings.lost),
     };
-    Err(stage::broken("the data are not what was acknowledged", why))
+    Err(environment::guarantee_violated(
+        "the data does not match the acknowledged writes",
+        reason,
+    ))
 }
 
-/// A process inside one of the hosts.
-pub fn part(part: &DemoPart) -> Outcome {
-    let say = |value: serde_json::Value| {
+/// Runs one of the demo's helper processes inside a host.
+pub fn run_part(part: &DemoPart) -> EngineResult {
+    let print = |value: serde_json::Value| {
         output::line(&value.to_string());
         Ok(())
     };
     match part {
-        DemoPart::Host { name, keep } => hosts::first_process(name, *keep),
-        DemoPart::Serve { dir, listen } => ledger::server(dir, *listen),
-        DemoPart::Client { to, workers } => ledger::client(*to, *workers),
+        DemoPart::Host { name, keep } => hosts::run_init_process(name, *keep),
+        DemoPart::Serve { dir, listen } => ledger::run_server(dir, *listen),
+        DemoPart::Client { to, workers } => ledger::run_client(*to, *workers),
         DemoPart::SqlClient {
             product,
             to,
             workers,
-        } => match sql::Product::of(product) {
+        } => match sql::Database::from_name(product) {
             Some(product) => sql::run(product, *to, *workers),
-            None => Err(failed("cannot be a client")(
+            None => Err(failed("cannot start the SQL client")(
                 io::ErrorKind::InvalidInput.into(),
             )),
         },
@@ -150,26 +166,26 @@ pub fn part(part: &DemoPart) -> Outcome {
             seconds,
             workers,
         } => {
-            let until = ledger::Until::Time(Instant::now() + Duration::from_secs(*seconds));
+            let until = ledger::StopCondition::Time(Instant::now() + Duration::from_secs(*seconds));
             ledger::run(dir, *workers, until, io::stdout())
-                .map_err(failed("the ledger application ended"))
+                .map_err(failed("the ledger application failed"))
         }
         DemoPart::Tree {
             dir,
             files,
             manifest,
-        } => say(serde_json::json!(tree::build(dir, *files, manifest)?)),
+        } => print(serde_json::json!(tree::build(dir, *files, manifest)?)),
         DemoPart::Check { dir, acknowledged } => {
             let mut findings = Findings::default();
-            check::ledger(dir, acknowledged, &mut findings)
+            check::check_ledger(dir, acknowledged, &mut findings)
                 .map_err(failed("cannot check the ledger"))?;
-            say(serde_json::json!(findings))
+            print(serde_json::json!(findings))
         }
         DemoPart::CheckTree { dir, manifest } => {
             let mut findings = Findings::default();
             check::compare_tree(dir, manifest, &mut findings)
                 .map_err(failed("cannot check the tree"))?;
-            say(serde_json::json!(findings))
+            print(serde_json::json!(findings))
         }
         DemoPart::List { dir } => {
             let mut out = io::BufWriter::new(io::stdout().lock());
@@ -179,7 +195,7 @@ pub fn part(part: &DemoPart) -> Outcome {
     }
 }
 
-/// An operator who has seen enough: everything is removed, then the demo ends.
+/// Handles interruption by a signal, so that the demo cleans up before it exits.
 struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
@@ -187,42 +203,42 @@ impl Interrupt {
         let flag = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM, SIGHUP] {
             signal_hook::flag::register(signal, Arc::clone(&flag))
-                .map_err(failed("cannot listen to signals"))?;
+                .map_err(failed("cannot install signal handlers"))?;
         }
         Ok(Interrupt(flag))
     }
 
-    fn check(&self) -> Outcome {
+    fn check(&self) -> EngineResult {
         if self.0.load(Ordering::Relaxed) {
-            let why = "a signal asked it to end";
+            let reason = "it received a signal";
             return Err(Failure::new(
                 FailureKind::Failed,
                 "the demo was interrupted",
-                why,
-                "all it made was removed, unless it is to be kept",
+                reason,
+                "everything that it created was removed, unless --keep was given",
             ));
         }
         Ok(())
     }
 
-    fn sleep(&self, time: Duration) -> Outcome {
+    fn sleep(&self, time: Duration) -> EngineResult {
         self.sleep_until(Instant::now() + time)
     }
 
-    fn sleep_until(&self, end: Instant) -> Outcome {
-        while let Some(left) = end
+    fn sleep_until(&self, end: Instant) -> EngineResult {
+        while let Some(remaining) = end
             .checked_duration_since(Instant::now())
-            .filter(|left| !left.is_zero())
+            .filter(|remaining| !remaining.is_zero())
         {
             self.check()?;
-            std::thread::sleep(left.min(Duration::from_millis(50)));
+            std::thread::sleep(remaining.min(Duration::from_millis(50)));
         }
         self.check()
     }
 }
 
-/// `work` in so many threads, each with its number.
-fn together<T: Send>(
+/// Runs `work` on `threads` threads, passing each its index.
+fn run_parallel<T: Send>(
     threads: u32,
     work: impl Fn(u32) -> io::Result<T> + Sync,
 ) -> io::Result<Vec<T>> {
@@ -242,33 +258,33 @@ fn together<T: Send>(
     })
 }
 
-/// What `work` gives for each of `0..count`, in that order.
+/// Returns the results of `work` for `0..count` in order, computed on all cores.
 fn on_all_cores<T: Send>(
     count: usize,
     work: impl Fn(usize) -> io::Result<T> + Sync,
 ) -> io::Result<Vec<T>> {
     let next = AtomicUsize::new(0);
-    let shares: Vec<Vec<_>> = together(
+    let shares: Vec<Vec<_>> = run_parallel(
         std::thread::available_parallelism().map_or(2, |n| n.get() as u32),
         |_| {
             let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
-                .take_while(|&at| at < count);
-            taken.map(|at| Ok((at, work(at)?))).collect()
+                .take_while(|&index| index < count);
+            taken.map(|index| Ok((index, work(index)?))).collect()
         },
     )?;
     let mut all: Vec<_> = shares.into_iter().flatten().collect();
-    all.sort_unstable_by_key(|(at, _)| *at);
+    all.sort_unstable_by_key(|(index, _)| *index);
     Ok(all.into_iter().map(|(_, done)| done).collect())
 }
 
-/// A failure of the machine under the demo.
-fn failed(what: &'static str) -> impl Fn(io::Error) -> Failure + Copy {
+/// Returns a function that converts an I/O error of the host machine to a failure.
+fn failed(operation: &'static str) -> impl Fn(io::Error) -> Failure + Copy {
     move |error| {
         Failure::new(
             FailureKind::Failed,
-            what,
+            operation,
             error.to_string(),
-            "see that the machine has room and rights",
+            "check the machine's free space and permissions",
         )
     }
 }

@@ -1,10 +1,12 @@
-//! A node of the demo's cluster: a host, its disk, its daemon, and what the daemon says.
+//! A node of the demo cluster: its host, disk and daemon, and the requests to that daemon.
 
-use super::hosts::{self, inside};
+use super::hosts::{self, command_in};
 use super::{Interrupt, failed};
 use crate::engine;
 use cluster::api::status::{ClusterStatus, ModuleStatus};
-use cluster::api::{Events, Forwarded, Log, Order, Pong, Request, ToEngine};
+use cluster::api::{
+    EngineRequest, EngineResponse, LogRequest, LogResponse, ModuleCommand, Pong, Request,
+};
 use cluster::daemon::{SOCKET, socket_directory};
 use cluster::failover::Readiness;
 use cluster::module::events::Entry;
@@ -17,23 +19,23 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 use testbed::host::Host;
 
-/// The module of the demo.
+/// The name of the demo's module.
 pub const MODULE: &str = "app";
 const NAMES: [&str; 2] = ["node1", "node2"];
-/// For one answer of a daemon.
-const ANSWER: Duration = Duration::from_secs(10);
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(20);
+/// The timeout for one request to a daemon.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between status polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Paths that are the same on both nodes.
+/// The paths and settings that are the same on both nodes.
 #[derive(Clone)]
-pub struct Places {
+pub struct DemoPaths {
     pub exe: PathBuf,
-    /// `cluster.toml` and modules.
+    /// The directory that contains `cluster.toml` and the modules.
     pub config: PathBuf,
-    /// Where each host's own disk is.
+    /// The mount point of each host's disk.
     pub disk: PathBuf,
-    /// The replicated directory, on it.
+    /// The replicated directory, which is on that disk.
     pub data: PathBuf,
     pub files: u32,
     pub keep: bool,
@@ -42,45 +44,45 @@ pub struct Places {
 pub struct Node {
     pub host: Host,
     pub number: usize,
-    /// It has a file system of its own.
-    pub own_disk: bool,
+    /// True if the node has its own file system, and false if it uses a bind mount.
+    pub has_own_disk: bool,
     base: PathBuf,
-    places: Places,
+    paths: DemoPaths,
     daemon: Option<Child>,
 }
 
 impl Node {
-    /// A host with a disk that is plugged in; no daemon runs yet.
-    pub fn make(
+    /// Creates a host with a disk and connects it to the networks. The daemon is not started.
+    pub fn create(
         base: PathBuf,
         number: usize,
-        places: &Places,
+        paths: &DemoPaths,
         outside: &Host,
     ) -> Result<Node, Failure> {
         fs::create_dir_all(base.join("run"))
-            .map_err(failed("cannot make the demo's directories"))?;
-        let host = hosts::start(NAMES[number], &places.exe, places.keep)?;
-        let own_disk = hosts::attach_or(
+            .map_err(failed("cannot create the demo's directories"))?;
+        let host = hosts::start(NAMES[number], &paths.exe, paths.keep)?;
+        let has_own_disk = hosts::attach_disk_or_bind(
             &host,
             &base.join("image"),
             &base.join("disk"),
-            &places.disk,
-            places.files,
+            &paths.disk,
+            paths.files,
         );
         let node = Node {
             host,
             number,
-            own_disk,
+            has_own_disk,
             base,
-            places: places.clone(),
+            paths: paths.clone(),
             daemon: None,
         };
-        hosts::plug(outside, &node.host, number)?;
-        let made = inside(&node.host, "mkdir")
+        hosts::connect_node(outside, &node.host, number)?;
+        let created = command_in(&node.host, "mkdir")
             .arg("-p")
-            .args([&places.data, &places.disk.join("state")])
+            .args([&paths.data, &paths.disk.join("state")])
             .status();
-        made.map_err(failed("cannot make the demo's directories"))?;
+        created.map_err(failed("cannot create the demo's directories"))?;
         Ok(node)
     }
 
@@ -88,87 +90,87 @@ impl Node {
         NAMES[self.number]
     }
 
-    pub fn run(&self) -> PathBuf {
+    pub fn run_dir(&self) -> PathBuf {
         self.base.join("run")
     }
 
-    /// Its host is dead: comes back with the disk as it was, and an empty `/run`.
+    /// Boots a dead node again, with its previous disk and an empty `/run`.
     pub fn boot(&mut self, outside: &Host) -> Result<(), Failure> {
-        self.host = hosts::start(self.name(), &self.places.exe, self.places.keep)?;
-        if !hosts::again(
+        self.host = hosts::start(self.name(), &self.paths.exe, self.paths.keep)?;
+        if !hosts::reattach_disk(
             &self.host,
             &self.base.join("image"),
             &self.base.join("disk"),
-            &self.places.disk,
+            &self.paths.disk,
         ) {
-            let cure = "look at `losetup -a`, and try again";
+            let hint = "check `losetup -a` and try again";
             return Err(Failure::new(
                 FailureKind::Failed,
-                "the old host does not come back",
+                "cannot reboot the failed host",
                 "its disk cannot be mounted",
-                cure,
+                hint,
             ));
         }
-        fs::remove_dir_all(self.run())
-            .and_then(|()| fs::create_dir_all(self.run()))
+        fs::remove_dir_all(self.run_dir())
+            .and_then(|()| fs::create_dir_all(self.run_dir()))
             .map_err(failed("cannot empty a run directory"))?;
-        hosts::unplug(outside, self.number);
-        hosts::plug(outside, &self.host, self.number)?;
+        hosts::delete_links(outside, self.number);
+        hosts::connect_node(outside, &self.host, self.number)?;
         self.start_daemon()
     }
 
-    /// Starts the daemon and waits until it answers.
+    /// Starts the daemon and waits until it responds.
     pub fn start_daemon(&mut self) -> Result<(), Failure> {
         let log = File::options()
             .create(true)
             .append(true)
-            .open(self.log())
+            .open(self.log_path())
             .map_err(failed("cannot write a log"))?;
-        let mut command = inside(&self.host, &self.places.exe);
+        let mut command = command_in(&self.host, &self.paths.exe);
         command
             .arg("--config")
-            .arg(&self.places.config)
+            .arg(&self.paths.config)
             .arg("--state")
-            .arg(self.places.disk.join("state"));
+            .arg(self.paths.disk.join("state"));
         command
             .arg("--run")
-            .arg(self.run())
+            .arg(self.run_dir())
             .args(["daemon", "--node", self.name()]);
         let child = command
             .stdout(log.try_clone().map_err(failed("cannot write a log"))?)
             .stderr(log)
             .spawn();
         self.daemon = Some(child.map_err(failed("cannot start a daemon"))?);
-        let until = Instant::now() + ANSWER;
-        while let Err(why) = self.call::<Pong>(&Request::Ping {}) {
-            let ended = self
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        while let Err(cause) = self.call::<Pong>(&Request::Ping {}) {
+            let exited = self
                 .daemon
                 .as_mut()
-                .is_some_and(|child| child.try_wait().is_ok_and(|ended| ended.is_some()));
-            if ended || Instant::now() > until {
-                let cure = format!("see {}", self.log().display());
-                let why = if ended {
-                    last_words(&self.log())
+                .is_some_and(|child| child.try_wait().is_ok_and(|exited| exited.is_some()));
+            if exited || Instant::now() > deadline {
+                let hint = format!("see {}", self.log_path().display());
+                let cause = if exited {
+                    last_log_line(&self.log_path())
                 } else {
-                    why.to_string()
+                    cause.to_string()
                 };
                 return Err(Failure::new(
                     FailureKind::Failed,
-                    format!("the daemon of {} does not start", self.name()),
-                    why,
-                    cure,
+                    format!("the daemon of {} failed to start", self.name()),
+                    cause,
+                    hint,
                 ));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    fn log(&self) -> PathBuf {
+    fn log_path(&self) -> PathBuf {
         self.base.join("daemon.log")
     }
 
-    /// All its processes are killed at once.
+    /// Kills all processes of the node at once.
     pub fn kill(&mut self) {
         self.host.power_off();
         if let Some(mut daemon) = self.daemon.take() {
@@ -176,24 +178,32 @@ impl Node {
         }
     }
 
-    /// Asks its daemon.
+    /// Sends a request to the node's daemon.
     pub fn call<A: DeserializeOwned>(&self, request: &Request) -> Result<A, Failure> {
-        control::call(&socket_directory(&self.run()), SOCKET, request, ANSWER)
+        control::call(
+            &socket_directory(&self.run_dir()),
+            SOCKET,
+            request,
+            REQUEST_TIMEOUT,
+        )
     }
 
-    /// Asks the module's engine, where it leads.
-    pub fn engine<A: DeserializeOwned>(&self, request: engine::api::Request) -> Result<A, Failure> {
-        let to = ToEngine {
+    /// Sends a request to the module's primary engine, through this node's daemon.
+    pub fn call_engine<A: DeserializeOwned>(
+        &self,
+        request: engine::api::Request,
+    ) -> Result<A, Failure> {
+        let to = EngineRequest {
             module: MODULE.to_owned(),
             node: None,
             directory: None,
             request,
         };
         self.call(&Request::Engine(to))
-            .map(|answer: Forwarded<A>| answer.answer)
+            .map(|response: EngineResponse<A>| response.answer)
     }
 
-    /// The module as its daemon sees it.
+    /// Returns the module's status as reported by this node, or the default on an error.
     pub fn status(&self) -> ModuleStatus {
         let status = self.call::<ClusterStatus>(&Request::Status {
             module: Some(MODULE.to_owned()),
@@ -204,61 +214,63 @@ impl Node {
             .unwrap_or_default()
     }
 
-    /// Waits until the module is as `wanted` says; `meanwhile` sees each look.
-    pub fn reach(
+    /// Polls the module's status until `condition` holds. `on_poll` receives every other status,
+    /// and `description` names the condition in the timeout error.
+    pub fn wait_for(
         &self,
-        what: &str,
-        patience: Duration,
+        description: &str,
+        timeout: Duration,
         interrupt: &Interrupt,
-        wanted: impl Fn(&ModuleStatus) -> bool,
-        mut meanwhile: impl FnMut(&ModuleStatus),
+        condition: impl Fn(&ModuleStatus) -> bool,
+        mut on_poll: impl FnMut(&ModuleStatus),
     ) -> Result<ModuleStatus, Failure> {
-        let until = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             interrupt.check()?;
             let status = self.status();
-            if wanted(&status) {
+            if condition(&status) {
                 return Ok(status);
             }
-            if Instant::now() > until {
-                let why = format!(
-                    "{MODULE} is {} there: {}",
-                    status.here.state, status.here.reason
+            if Instant::now() > deadline {
+                let cause = format!(
+                    "{MODULE} is in state {} on that node: {}",
+                    status.local.state, status.local.reason
                 );
-                let cure = "run it again with --keep, and look at the logs that it names";
+                let hint = "run the demo again with --keep and check the logs that it lists";
                 return Err(Failure::new(
                     FailureKind::TimedOut,
-                    format!("{} did not become {what}", self.name()),
-                    why,
-                    cure,
+                    format!("{} did not become {description}", self.name()),
+                    cause,
+                    hint,
                 ));
             }
-            meanwhile(&status);
-            std::thread::sleep(LOOK);
+            on_poll(&status);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// What the module's log holds, oldest first.
+    /// Returns the latest entries of the module's log, oldest first.
     pub fn events(&self) -> Vec<Entry> {
-        let log = Log {
+        let log = LogRequest {
             module: MODULE.to_owned(),
             count: Some(100),
-            ..Log::default()
+            ..LogRequest::default()
         };
-        self.call::<Events>(&Request::Log(log))
+        self.call::<LogResponse>(&Request::ReadLog(log))
             .unwrap_or_default()
             .events
     }
 
-    /// Looks of the engine at files in its last resync, and bytes sent, as its log says.
-    pub fn resynced(&self) -> Option<(u64, u64)> {
-        resynced(&fs::read_to_string(self.run().join(format!("{MODULE}.engine.log"))).ok()?)
+    /// Returns the number of objects examined and bytes sent in the last resync, from the engine's
+    /// log.
+    pub fn last_resync(&self) -> Option<(u64, u64)> {
+        resynced(&fs::read_to_string(self.run_dir().join(format!("{MODULE}.engine.log"))).ok()?)
     }
 }
 
 fn resynced(log: &str) -> Option<(u64, u64)> {
     let line = log.lines().rfind(|line| line.contains("resync done"))?;
-    let figure = |name: &str| {
+    let field = |name: &str| {
         line.split_once(&format!("{name}="))?
             .1
             .split(|c: char| !c.is_ascii_digit())
@@ -266,32 +278,32 @@ fn resynced(log: &str) -> Option<(u64, u64)> {
             .parse()
             .ok()
     };
-    Some((figure("objects")?, figure("bytes_sent")?))
+    Some((field("objects")?, field("bytes_sent")?))
 }
 
-/// The last line of a log: why a process ended.
-pub fn last_words(log: &Path) -> String {
+/// Returns the last line of a log, which usually explains why the process exited.
+pub fn last_log_line(log: &Path) -> String {
     let log = fs::read_to_string(log).unwrap_or_default();
     let last = log
         .lines()
         .map(str::trim)
         .rfind(|line| !line.is_empty())
-        .unwrap_or("it said nothing");
+        .unwrap_or("no output");
     last.strip_prefix("understudy: ").unwrap_or(last).into()
 }
 
-/// An order to the module.
-pub fn order() -> Order {
-    Order {
+/// Returns a command for the demo's module, with default options.
+pub fn module_command() -> ModuleCommand {
+    ModuleCommand {
         module: MODULE.to_owned(),
-        ..Order::default()
+        ..ModuleCommand::default()
     }
 }
 
-/// Serves, with a secondary that has everything and may take over: what an operator looks for before anything is risked.
-pub fn in_sync(status: &ModuleStatus) -> bool {
-    status.here.state == "PRIM"
-        && status.here.readiness == Readiness::Ready
+/// Returns true if the node is serving and its secondary is in sync and able to take over.
+pub fn is_in_sync(status: &ModuleStatus) -> bool {
+    status.local.state == "PRIM"
+        && status.local.readiness == Readiness::Ready
         && status.can_fail_over.now
 }
 
@@ -300,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_of_the_last_resync() {
+    fn parses_last_resync_from_log() {
         let line = |objects: u32| {
             format!("2026 INFO fsrepl: resync done objects={objects} bytes_sent=4096 seconds=0.1\n")
         };

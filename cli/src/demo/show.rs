@@ -1,4 +1,4 @@
-//! What the demo prints: a story for people, one object for machines.
+//! The demo's output: a step-by-step report, or one JSON object with `--json`.
 
 use super::acknowledged::Latencies;
 use super::app::App;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
-/// Columns of the latency table, in the order of what people care about.
+/// The columns of the latency table, most relevant first.
 const KINDS: [(&str, &str); 5] = [
     ("slot", "write 4 KiB"),
     ("append", "append"),
@@ -16,26 +16,26 @@ const KINDS: [(&str, &str); 5] = [
     ("durable", "write+fdatasync"),
     ("transaction", "transaction"),
 ];
-/// Width of a column.
+/// The width of a latency column.
 const COLUMN: usize = 17;
 
-/// Prints, or with `--json` only collects.
-pub struct Show {
+/// Prints the report or, with `--json`, only collects the results.
+pub struct DemoOutput {
     json: bool,
     terminal: bool,
     bold: bool,
-    /// Shown columns.
+    /// The range of `KINDS` that is shown.
     kinds: std::ops::Range<usize>,
     summary: serde_json::Map<String, Value>,
 }
 
-impl Show {
-    pub fn new(json: bool, app: App) -> Show {
+impl DemoOutput {
+    pub fn new(json: bool, app: App) -> DemoOutput {
         let mut summary = serde_json::Map::new();
         summary.insert("schema".into(), output::SCHEMA.into());
         let out = std::io::stdout();
         let kinds = if app == App::Ledger { 0..4 } else { 4..5 };
-        Show {
+        DemoOutput {
             json,
             terminal: out.is_terminal(),
             bold: crate::stream::colours(&out),
@@ -44,62 +44,69 @@ impl Show {
         }
     }
 
-    /// A fact for machines.
-    pub fn fact(&mut self, key: &str, value: impl Into<Value>) {
+    /// Adds a value to the JSON summary.
+    pub fn add_result(&mut self, key: &str, value: impl Into<Value>) {
         self.summary.insert(key.into(), value.into());
     }
 
-    /// A line for people.
-    pub fn say(&self, line: impl AsRef<str>) {
+    /// Prints a line, unless the output is JSON.
+    pub fn print_line(&self, line: impl AsRef<str>) {
         if !self.json {
             output::line(line.as_ref());
         }
     }
 
-    /// The title of a step.
-    pub fn head(&self, title: impl AsRef<str>) {
+    /// Prints the title of a step.
+    pub fn print_title(&self, title: impl AsRef<str>) {
         let title = title.as_ref();
-        self.say(if self.bold {
+        self.print_line(if self.bold {
             format!("\n\x1b[1m{title}\x1b[0m")
         } else {
             format!("\n{title}")
         });
     }
 
-    /// A step of the story: label and what happened.
-    pub fn step(&self, label: &str, text: impl AsRef<str>) {
-        self.say(format!("{label:<14}{}", text.as_ref()));
+    /// Prints a label and a result.
+    pub fn print_step(&self, label: &str, text: impl AsRef<str>) {
+        self.print_line(format!("{label:<14}{}", text.as_ref()));
     }
 
-    /// A step in progress: replaced by the next line on a terminal, not shown elsewhere.
-    pub fn progress(&self, label: &str, text: &str) {
+    /// Prints a progress line that the next line overwrites. Prints nothing unless stdout is a
+    /// terminal.
+    pub fn print_progress(&self, label: &str, text: &str) {
         if !self.json && self.terminal {
             output::text(&format!("\r\x1b[K{label:<14}{text}\r"));
             let _ = std::io::stdout().flush();
         }
     }
 
-    /// Clears what `progress` left.
-    pub fn settled(&self) {
+    /// Clears the progress line.
+    pub fn clear_progress(&self) {
         if !self.json && self.terminal {
             output::text("\r\x1b[K");
         }
     }
 
-    /// Heading of the latency table.
-    pub fn latency_heading(&self) {
+    /// Prints the heading of the latency table.
+    pub fn print_latency_heading(&self) {
         let kinds: String = KINDS[self.kinds.clone()]
             .iter()
             .map(|(_, title)| format!("{title:>COLUMN$}"))
             .collect();
-        self.say(format!(
+        self.print_line(format!(
             "{:<14}{:>9}{:>13}{kinds}",
             "µs p50 / p99", "per s", "acknowledged"
         ));
     }
 
-    /// A row of it.
-    pub fn latency_row(&self, label: &str, window: &Latencies, time: Duration, acknowledged: u64) {
+    /// Prints a row of the latency table.
+    pub fn print_latency_row(
+        &self,
+        label: &str,
+        window: &Latencies,
+        time: Duration,
+        acknowledged: u64,
+    ) {
         let count: u64 = window
             .values()
             .map(super::acknowledged::Histogram::total)
@@ -107,18 +114,18 @@ impl Show {
         let rate = count as f64 / time.as_secs_f64().max(0.001);
         let kinds: String = KINDS[self.kinds.clone()]
             .iter()
-            .map(|(kind, _)| format!("{:>COLUMN$}", cell(window, kind)))
+            .map(|(kind, _)| format!("{:>COLUMN$}", latency_cell(window, kind)))
             .collect();
-        self.say(format!(
+        self.print_line(format!(
             "{label:<14}{:>9}{:>13}{kinds}",
             thousands(rate as u64),
             thousands(acknowledged)
         ));
     }
 
-    /// The proof.
-    pub fn findings(&self, unit: &str, findings: &Findings) {
-        self.step(
+    /// Prints the result of checking the acknowledged operations against the data.
+    pub fn print_findings(&self, unit: &str, findings: &Findings) {
+        self.print_step(
             unit,
             format!(
                 "acknowledged {}   found {}   lost {}",
@@ -130,37 +137,38 @@ impl Show {
         let overwritten = findings.found - findings.present;
         if overwritten > 0 {
             let (present, overwritten) = (thousands(findings.present), thousands(overwritten));
-            self.step("", format!("{present} are there byte for byte, {overwritten} were overwritten by later ones"));
+            self.print_step("", format!("{present} are present byte for byte, {overwritten} were overwritten by later operations"));
         }
         if !findings.in_flight.is_empty() {
-            self.step(
+            self.print_step(
                 "",
                 format!(
-                    "{} were in flight when the connection was lost, and never acknowledged",
+                    "{} were in flight when the connection was lost and were never acknowledged",
                     findings.in_flight.len()
                 ),
             );
         }
         for problem in &findings.problems {
-            self.step("PROBLEM", output::one_line(problem));
+            self.print_step("PROBLEM", output::one_line(problem));
         }
     }
 
-    /// What a demo on one machine cannot show, and how to see it on two.
-    pub fn limits(&self, app: App, took: Duration) {
-        self.say(format!(
-            "\nAcknowledged {} lost: 0. Shown in {:.0} s.",
+    /// Prints the conclusion, the limits of a demo on one machine, and the steps for two real
+    /// servers.
+    pub fn print_conclusion(&self, app: App, elapsed: Duration) {
+        self.print_line(format!(
+            "\nAcknowledged {} lost: 0. The demo took {:.0} s.",
             app.unit(),
-            took.as_secs_f64()
+            elapsed.as_secs_f64()
         ));
-        self.say(NOT_SHOWN);
-        for (host, command) in RECIPE {
-            self.say(format!("  {host:<7}{command}"));
+        self.print_line(LIMITATIONS);
+        for (host, command) in SETUP_COMMANDS {
+            self.print_line(format!("  {host:<7}{command}"));
         }
-        self.say(AFTER);
+        self.print_line(NEXT_STEPS);
     }
 
-    /// The object for machines.
+    /// Prints the JSON summary, if requested.
     pub fn finish(self) {
         if self.json {
             output::line(&Value::Object(self.summary).to_string());
@@ -168,13 +176,9 @@ impl Show {
     }
 }
 
-const NOT_SHOWN: &str = "
-Not shown: this is one machine with one disk and one kernel, so the times are not those of two servers (fdatasync
-least of all), and nobody cut the power: the host died by SIGKILL.
-
-The same on two servers with PostgreSQL, node1 (10.0.0.1) and node2 (10.0.0.2), as root:";
-/// Word for word what README.md and docs/operations.md say; a test compares.
-const RECIPE: &[(&str, &str)] = &[
+const LIMITATIONS: &str = "\nLimits of this demo: it ran on one machine with one disk and one kernel, so the latencies (especially of\nfdatasync) differ from those of two servers. The host failure was a SIGKILL, not a power cut.\nTo do the same with PostgreSQL on two servers, node1 (10.0.0.1) and node2 (10.0.0.2), run as root:";
+/// The commands must match README.md and docs/operations.md exactly. A test checks this.
+const SETUP_COMMANDS: &[(&str, &str)] = &[
     ("both", "systemctl disable --now postgresql"),
     ("node1", "understudy init --name demo --address 10.0.0.1"),
     ("node1", "understudy invite"),
@@ -186,16 +190,14 @@ const RECIPE: &[(&str, &str)] = &[
     ("node1", "understudy config push"),
     ("node1", "understudy promote pg --accept first"),
 ];
-const AFTER: &str =
-    "Now pull node1's plug. Other applications: `understudy module templates`. A third machine that lets one of the two go on
-when they have lost each other, as here: `understudy invite --witness`.";
+const NEXT_STEPS: &str = "Then power off node1. For other applications, see `understudy module templates`. To add a witness that\nprevents split brain, as in this demo, run `understudy invite --witness`.";
 
-/// For people.
+/// Formats a duration in whole milliseconds.
 pub fn milliseconds(time: Duration) -> String {
     format!("{} ms", thousands(time.as_millis() as u64))
 }
 
-/// p50 / p99 in microseconds, for machines.
+/// Returns the count, p50 and p99 (in seconds) of each kind of operation, as JSON.
 pub fn latencies_json(latencies: &Latencies) -> Value {
     let kinds = latencies.iter().map(|(kind, histogram)| {
         let seconds = |part| histogram.quantile(part).map(|micros| micros / 1e6);
@@ -204,7 +206,7 @@ pub fn latencies_json(latencies: &Latencies) -> Value {
     Value::Object(kinds.collect())
 }
 
-fn cell(latencies: &Latencies, kind: &str) -> String {
+fn latency_cell(latencies: &Latencies, kind: &str) -> String {
     let Some(histogram) = latencies.get(kind) else {
         return "-".into();
     };
@@ -222,7 +224,7 @@ fn micros(value: f64) -> String {
     }
 }
 
-/// 1234567 as 1,234,567.
+/// Formats a number with thousands separators, such as 1,234,567.
 pub fn thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
@@ -239,25 +241,26 @@ pub fn thousands(number: u64) -> String {
 mod tests {
     use super::*;
 
-    /// Three texts had three ways, and the one here made a module that could not start.
+    /// Regression test: the demo and two documents gave different steps, and those of the demo
+    /// created a module that could not start.
     #[test]
-    fn there_is_one_recipe() {
-        for (place, text) in [
+    fn setup_commands_match_documentation() {
+        for (document, text) in [
             ("README.md", include_str!("../../../README.md")),
             ("operations", include_str!("../../../docs/operations.md")),
         ] {
             let mut rest = text;
-            for (_, command) in RECIPE {
-                let (_, after) = rest
-                    .split_once(command)
-                    .unwrap_or_else(|| panic!("{place} lacks `{command}`, or has it elsewhere"));
+            for (_, command) in SETUP_COMMANDS {
+                let (_, after) = rest.split_once(command).unwrap_or_else(|| {
+                    panic!("{document} does not contain `{command}` at the expected position")
+                });
                 rest = after;
             }
         }
     }
 
     #[test]
-    fn numbers() {
+    fn formats_numbers() {
         assert_eq!(thousands(0), "0");
         assert_eq!(thousands(999), "999");
         assert_eq!(thousands(1000), "1,000");

@@ -1,16 +1,16 @@
-//! Real database servers: a database is created on the first node's directory; clients are the product's own command line.
+//! Real database servers as the demo's application. The database is created in the first node's
+//! directory.
 //!
-//! Clients of a database: the product's command line, kept open, one transaction after the other.
-//!
-//! They say what the client in `ledger.rs` says, with the kind `transaction`.
+//! Each client keeps the database's own command-line client open and runs one transaction at a
+//! time. It prints the same lines as the client in `ledger.rs`, with the kind `transaction`.
 
-use super::hosts::inside;
-use super::ledger::{client_say, until_told};
-use super::node::Places;
-use super::stage::Stage;
-use super::{failed, hosts, together};
+use super::environment::DemoEnv;
+use super::hosts::command_in;
+use super::ledger::{print_lines, stop_on_stdin_close};
+use super::node::DemoPaths;
+use super::{failed, hosts, run_parallel};
 use cluster::templates::Values;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use std::collections::BTreeSet;
 use std::io;
@@ -20,80 +20,82 @@ use std::process::Command;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
-use testbed::sql::{AS_POSTGRES, MARIADB, MARIADB_INSTALL, PSQL, Shell, postgresql};
+use testbed::sql::{AS_POSTGRES, MARIADB, MARIADB_INSTALL, PSQL, Shell, postgresql_program};
 
-/// Which server.
+/// The database server to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Product {
+pub enum Database {
     Postgresql,
     Mariadb,
 }
 
-/// The table that clients write into.
-const TABLE: &str = "CREATE TABLE ledger (worker integer NOT NULL, n bigint NOT NULL, said varchar(64) NOT NULL, PRIMARY KEY (worker, n))";
+/// The statement that creates the table to which clients write.
+const CREATE_TABLE: &str = "CREATE TABLE ledger (worker integer NOT NULL, n bigint NOT NULL, said varchar(64) NOT NULL, PRIMARY KEY (worker, n))";
 
-impl Product {
-    pub fn of(word: &str) -> Option<Product> {
-        [Product::Postgresql, Product::Mariadb]
+impl Database {
+    pub fn from_name(name: &str) -> Option<Database> {
+        [Database::Postgresql, Database::Mariadb]
             .into_iter()
-            .find(|product| product.word() == word)
+            .find(|database| database.name() == name)
     }
 
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
-            Product::Postgresql => "postgresql",
-            Product::Mariadb => "mariadb",
+            Database::Postgresql => "postgresql",
+            Database::Mariadb => "mariadb",
         }
     }
 
     pub fn title(self) -> &'static str {
         match self {
-            Product::Postgresql => "PostgreSQL",
-            Product::Mariadb => "MariaDB",
+            Database::Postgresql => "PostgreSQL",
+            Database::Mariadb => "MariaDB",
         }
     }
 
     pub fn port(self) -> u16 {
         match self {
-            Product::Postgresql => 5432,
-            Product::Mariadb => 3306,
+            Database::Postgresql => 5432,
+            Database::Mariadb => 3306,
         }
     }
 
     fn user(self) -> &'static str {
         match self {
-            Product::Postgresql => "postgres",
-            Product::Mariadb => "mysql",
+            Database::Postgresql => "postgres",
+            Database::Mariadb => "mysql",
         }
     }
 
-    pub fn installed(self) -> Outcome {
-        let (there, cure) = match self {
-            Product::Postgresql => (
-                postgresql("initdb").is_ok() && found("psql"),
+    pub fn check_installed(self) -> EngineResult {
+        let (is_installed, hint) = match self {
+            Database::Postgresql => (
+                postgresql_program("initdb").is_ok() && is_program_installed("psql"),
                 "apt install postgresql",
             ),
-            Product::Mariadb => (
-                found("mariadbd") && found("mariadb-install-db") && found("mariadb"),
+            Database::Mariadb => (
+                is_program_installed("mariadbd")
+                    && is_program_installed("mariadb-install-db")
+                    && is_program_installed("mariadb"),
                 "apt install mariadb-server",
             ),
         };
-        if there {
+        if is_installed {
             Ok(())
         } else {
-            Err(hosts::missing(
+            Err(hosts::missing_prerequisite(
                 &format!("{} is not installed", self.title()),
-                cure,
+                hint,
             ))
         }
     }
 
-    /// What the template is told.
-    pub fn values(self, places: &Places) -> Values {
-        let data = places.data.display().to_string();
+    /// Returns the values for the module template.
+    pub fn template_values(self, paths: &DemoPaths) -> Values {
+        let data = paths.data.display().to_string();
         let pairs: Vec<(&str, String)> = match self {
-            Product::Postgresql => vec![("data_directory", data), ("unit", "none".into())],
-            Product::Mariadb => vec![
+            Database::Postgresql => vec![("data_directory", data), ("unit", "none".into())],
+            Database::Mariadb => vec![
                 ("data_directory", data),
                 ("unit", "none".into()),
                 (
@@ -108,20 +110,20 @@ impl Product {
             .collect()
     }
 
-    /// A command line client that reads statements from its input.
-    fn client(self) -> Command {
-        let mut command = Command::new(if self == Product::Postgresql {
+    /// Returns a command-line client that reads statements from stdin.
+    fn client_command(self) -> Command {
+        let mut command = Command::new(if self == Database::Postgresql {
             "psql"
         } else {
             "mariadb"
         });
         match self {
-            Product::Postgresql => command.args(PSQL).args([
+            Database::Postgresql => command.args(PSQL).args([
                 "-w",
                 "-d",
                 "user=postgres dbname=postgres connect_timeout=2",
             ]),
-            Product::Mariadb => command.args(MARIADB).args([
+            Database::Mariadb => command.args(MARIADB).args([
                 "--user=demo",
                 "--password=demo",
                 "--database=demo",
@@ -129,126 +131,132 @@ impl Product {
             ]),
         };
         command.args([
-            format!("--host={}", hosts::VIRTUAL),
+            format!("--host={}", hosts::VIRTUAL_IP),
             format!("--port={}", self.port()),
         ]);
         command
     }
 
-    /// One transaction of a client; its answer is one line, `done N`.
-    pub fn transaction(self, worker: u32, n: u64) -> String {
+    /// Returns the SQL for one transaction. Its output is the single line `done N`.
+    pub fn transaction_sql(self, worker: u32, n: u64) -> String {
         let insert = format!("INSERT INTO ledger VALUES ({worker}, {n}, 'w{worker}-{n}')");
         match self {
-            Product::Postgresql => format!("{insert} RETURNING 'done ' || n;\n"),
-            Product::Mariadb => format!("{insert}; SELECT 'done {n}';\n"),
+            Database::Postgresql => format!("{insert} RETURNING 'done ' || n;\n"),
+            Database::Mariadb => format!("{insert}; SELECT 'done {n}';\n"),
         }
     }
 
-    /// Which host serves; one line.
-    pub fn who(self) -> &'static str {
+    /// Returns a query whose single line of output names the serving host.
+    pub fn hostname_query(self) -> &'static str {
         match self {
-            Product::Postgresql => {
+            Database::Postgresql => {
                 "SELECT 'host ' || trim(pg_read_file('/proc/sys/kernel/hostname'), E' \\n');\n"
             }
-            Product::Mariadb => "SELECT CONCAT('host ', @@hostname);\n",
+            Database::Mariadb => "SELECT CONCAT('host ', @@hostname);\n",
         }
     }
 }
 
-fn found(program: &str) -> bool {
-    let places = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin"];
-    places
+fn is_program_installed(program: &str) -> bool {
+    let directories = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin"];
+    directories
         .iter()
-        .any(|place| Path::new(place).join(program).exists())
+        .any(|directory| Path::new(directory).join(program).exists())
 }
 
-fn done(command: &mut Command, input: &str, what: &'static str) -> Result<String, Failure> {
-    let output = testbed::output(command, input).map_err(failed(what))?;
+fn run_checked(
+    command: &mut Command,
+    input: &str,
+    operation: &'static str,
+) -> Result<String, Failure> {
+    let output = testbed::output(command, input).map_err(failed(operation))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let why = String::from_utf8_lossy(&output.stderr)
+    let reason = String::from_utf8_lossy(&output.stderr)
         .lines()
         .rev()
         .find(|line| !line.trim().is_empty())
-        .unwrap_or("it said nothing")
+        .unwrap_or("no output")
         .to_owned();
     Err(Failure::new(
         FailureKind::Failed,
-        what,
-        why,
-        "see that the package is complete",
+        operation,
+        reason,
+        "check that the package is fully installed",
     ))
 }
 
-/// A new database in the first node's directory, on the plain disk.
-pub fn create(stage: &Stage, product: Product) -> Outcome {
-    let (host, data) = (&stage.nodes[0].host, &stage.places.data);
+/// Creates a database in the first node's directory, before it is replicated.
+pub fn create_database(stage: &DemoEnv, database: Database) -> EngineResult {
+    let (host, data) = (&stage.nodes[0].host, &stage.paths.data);
     for node in &stage.nodes {
-        done(
-            inside(&node.host, "chown").arg(product.user()).arg(data),
+        run_checked(
+            command_in(&node.host, "chown")
+                .arg(database.user())
+                .arg(data),
             "",
             "cannot prepare a data directory",
         )?;
-        done(
-            inside(&node.host, "chmod").arg("0700").arg(data),
+        run_checked(
+            command_in(&node.host, "chmod").arg("0700").arg(data),
             "",
             "cannot prepare a data directory",
         )?;
     }
-    match product {
-        Product::Postgresql => {
-            let program = |name| postgresql(name).unwrap_or_default();
-            let mut command = inside(host, "setpriv");
+    match database {
+        Database::Postgresql => {
+            let program = |name| postgresql_program(name).unwrap_or_default();
+            let mut command = command_in(host, "setpriv");
             command
                 .args(AS_POSTGRES)
                 .arg(program("initdb"))
                 .args(["-A", "trust", "--locale=C.UTF-8", "--no-sync", "-D"])
                 .arg(data);
-            done(&mut command, "", "cannot create a PostgreSQL database")?;
+            run_checked(&mut command, "", "cannot create a PostgreSQL database")?;
             let settings = "listen_addresses = '*'\nshared_buffers = 32MB\nunix_socket_directories = '/run/postgresql'\n";
-            for (file, more) in [
+            for (file, addition) in [
                 ("postgresql.conf", settings),
                 ("pg_hba.conf", "host all all 10.99.2.0/24 trust\n"),
             ] {
-                done(
-                    inside(host, "tee").arg("-a").arg(data.join(file)),
-                    more,
+                run_checked(
+                    command_in(host, "tee").arg("-a").arg(data.join(file)),
+                    addition,
                     "cannot write a configuration",
                 )?;
             }
-            let mut command = inside(host, "setpriv");
+            let mut command = command_in(host, "setpriv");
             command
                 .args(AS_POSTGRES)
                 .arg(program("postgres"))
                 .args(["--single", "-D"])
                 .arg(data)
                 .arg("postgres");
-            done(
+            run_checked(
                 &mut command,
-                &format!("{TABLE};\n"),
+                &format!("{CREATE_TABLE};\n"),
                 "cannot create a table",
             )?;
         }
-        Product::Mariadb => {
-            let place = format!("--datadir={}", data.display());
-            done(
-                inside(host, "mariadb-install-db")
+        Database::Mariadb => {
+            let datadir_option = format!("--datadir={}", data.display());
+            run_checked(
+                command_in(host, "mariadb-install-db")
                     .args(MARIADB_INSTALL)
-                    .arg(&place),
+                    .arg(&datadir_option),
                 "",
                 "cannot create a MariaDB database",
             )?;
             let user = "CREATE USER demo@'10.99.2.%' IDENTIFIED BY 'demo'";
             let text = format!(
-                "CREATE DATABASE demo;\nUSE demo;\n{TABLE} ENGINE=InnoDB;\nUSE mysql;\nFLUSH PRIVILEGES;\n{user};\nGRANT ALL ON demo.* TO demo@'10.99.2.%';\n"
+                "CREATE DATABASE demo;\nUSE demo;\n{CREATE_TABLE} ENGINE=InnoDB;\nUSE mysql;\nFLUSH PRIVILEGES;\n{user};\nGRANT ALL ON demo.* TO demo@'10.99.2.%';\n"
             );
-            done(
-                inside(host, "mariadbd").args([
+            run_checked(
+                command_in(host, "mariadbd").args([
                     "--no-defaults",
                     "--user=mysql",
                     "--bootstrap",
-                    &place,
+                    &datadir_option,
                 ]),
                 &text,
                 "cannot create a table",
@@ -258,67 +266,71 @@ pub fn create(stage: &Stage, product: Product) -> Outcome {
     Ok(())
 }
 
-/// Every row of the table, as a client reads it through the virtual address.
-pub fn rows(stage: &Stage, product: Product) -> Result<BTreeSet<(u32, u64)>, Failure> {
-    let client = product.client();
-    let mut command = inside(&stage.outside, client.get_program());
-    let text = done(
+/// Reads the keys of all rows through the virtual address.
+pub fn read_rows(stage: &DemoEnv, database: Database) -> Result<BTreeSet<(u32, u64)>, Failure> {
+    let client = database.client_command();
+    let mut command = command_in(&stage.outside, client.get_program());
+    let text = run_checked(
         command.args(client.get_args()),
         "SELECT worker, n FROM ledger;\n",
         "cannot read the table",
     )?;
     let row = |line: &str| {
-        let mut words = line.split(['|', '\t']);
+        let mut columns = line.split(['|', '\t']);
         Some((
-            words.next()?.trim().parse().ok()?,
-            words.next()?.trim().parse().ok()?,
+            columns.next()?.trim().parse().ok()?,
+            columns.next()?.trim().parse().ok()?,
         ))
     };
     Ok(text.lines().filter_map(row).collect())
 }
 
-/// Longest that one attempt to reach the port takes.
-const CONNECT: Duration = Duration::from_millis(100);
-/// A server that says nothing for so long is given up, and looked for again.
-const SILENCE: Duration = Duration::from_secs(1);
-/// For the first answer: a server may have just started.
-const GREETING: Duration = Duration::from_secs(2);
-/// Between two attempts.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The timeout for one connection attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
+/// The time without a response after which a client reconnects.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for the first response. It is longer, because the server may have just started.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay between connection attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Works until it is told to end.
-pub fn run(product: Product, to: SocketAddr, workers: u32) -> Outcome {
-    let (told, next) = (until_told(), AtomicU32::new(0));
+/// Runs the database clients until stdin is closed.
+pub fn run(database: Database, to: SocketAddr, workers: u32) -> EngineResult {
+    let (stop, next) = (stop_on_stdin_close(), AtomicU32::new(0));
     let work = |_| -> io::Result<()> {
-        while !told.load(Relaxed) {
-            if TcpStream::connect_timeout(&to, CONNECT).is_ok() {
-                session(product, &next, &told)?;
+        while !stop.load(Relaxed) {
+            if TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).is_ok() {
+                run_session(database, &next, &stop)?;
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         }
         Ok(())
     };
-    together(workers, work)
+    run_parallel(workers, work)
         .map(drop)
-        .map_err(failed("the database's client ended"))
+        .map_err(failed("the database client failed"))
 }
 
-/// One connection to its end; it is the `next` worker if it is answered at all.
-fn session(product: Product, next: &AtomicU32, told: &AtomicBool) -> io::Result<()> {
-    let mut shell = Shell::open(&mut product.client())?;
-    let greeting = shell.ask(product.who(), GREETING).unwrap_or_default();
+/// Uses one connection until it ends. It takes the next worker ID only if the server responds.
+fn run_session(database: Database, next: &AtomicU32, stop: &AtomicBool) -> io::Result<()> {
+    let mut shell = Shell::open(&mut database.client_command())?;
+    let greeting = shell
+        .query(database.hostname_query(), FIRST_RESPONSE_TIMEOUT)
+        .unwrap_or_default();
     let Some(host) = greeting.strip_prefix("host ") else {
         return Ok(());
     };
     let id = next.fetch_add(1, Relaxed);
-    client_say(&format!("H {id} {host}\n"))?;
-    for n in (0..).take_while(|_| !told.load(Relaxed)) {
-        client_say(&format!("S {id} {n} transaction 0 0 {:032}\n", 0))?;
+    print_lines(&format!("H {id} {host}\n"))?;
+    for n in (0..).take_while(|_| !stop.load(Relaxed)) {
+        print_lines(&format!("S {id} {n} transaction 0 0 {:032}\n", 0))?;
         let start = Instant::now();
-        if shell.ask(&product.transaction(id, n), SILENCE) != Some(format!("done {n}")) {
+        if shell.query(&database.transaction_sql(id, n), RESPONSE_TIMEOUT)
+            != Some(format!("done {n}"))
+        {
             break;
         }
-        client_say(&format!("A {id} {n} {}\n", start.elapsed().as_nanos()))?;
+        print_lines(&format!("A {id} {n} {}\n", start.elapsed().as_nanos()))?;
     }
-    client_say(&format!("X {id}\n"))
+    print_lines(&format!("X {id}\n"))
 }

@@ -1,21 +1,21 @@
-//! The steps of the story, in its order.
+//! The steps of the demo.
 
 use crate::demo::acknowledged::{Histogram, Latencies, Recorder};
-use crate::demo::app::{App, PATIENCE, WORKERS, Work};
-use crate::demo::hosts::{self, Cables};
-use crate::demo::node::{in_sync, order};
-use crate::demo::show::{Show, latencies_json, milliseconds, thousands};
-use crate::demo::stage::{Stage, broken};
-use crate::demo::tree::Built;
-use crate::demo::{answer, failed, tree, verdict};
-use crate::engine::api::Synced;
+use crate::demo::app::{App, STEP_TIMEOUT, WORKERS, Workload};
+use crate::demo::environment::{DemoEnv, guarantee_violated};
+use crate::demo::hosts::{self, Links};
+use crate::demo::node::{is_in_sync, module_command};
+use crate::demo::show::{DemoOutput, latencies_json, milliseconds, thousands};
+use crate::demo::tree::TreeSize;
+use crate::demo::{check_findings, failed, run_for_json, tree};
+use crate::engine::api::SyncResponse;
 use crate::{engine, output, render};
 use cluster::api::status::ModuleStatus;
-use cluster::api::{Order, Ordered, Request};
+use cluster::api::{CommandResponse, ModuleCommand, Request};
 use cluster::failover::{Accept, Readiness};
-use cluster::module::events::{Entry, Kind};
+use cluster::module::events::{Entry, EventKind};
 use fsrepl::node::estimate::Estimate;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::json;
 use std::fs::{self, File};
@@ -24,134 +24,140 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// For the first copy of everything.
-const COPY: Duration = Duration::from_secs(1800);
+/// The timeout for the initial sync.
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// What there is.
-pub fn hosts(stage: &Stage, show: &Show) {
-    show.head("1  Two hosts, a witness, clients");
-    for node in &stage.nodes {
+/// Describes the hosts and networks.
+pub fn describe_hosts(env: &DemoEnv, out: &DemoOutput) {
+    out.print_title("1  Two hosts, a witness and clients");
+    for node in &env.nodes {
         let (first, second) = (
             hosts::address(0, node.number),
             hosts::address(1, node.number),
         );
-        show.step(
+        out.print_step(
             node.name(),
             format!("{first} and {second}: two networks between the nodes"),
         );
     }
-    show.step(
+    out.print_step(
         "outside",
         format!(
             "{}: a third network, with the witness and the clients",
-            hosts::OUTSIDE
+            hosts::OUTSIDE_IP
         ),
     );
-    if !stage.nodes.iter().all(|node| node.own_disk) {
-        show.step(
+    if !env.nodes.iter().all(|node| node.has_own_disk) {
+        out.print_step(
             "",
-            "no loop devices here: both hosts use this machine's file system",
+            "loop devices are unavailable, so both hosts use this machine's file system",
         );
     }
 }
 
-/// Files beside the application's.
-pub fn tree(stage: &Stage, files: u32, show: &mut Show) -> Outcome {
+/// Writes a tree of files next to the application's data.
+pub fn write_tree(env: &DemoEnv, files: u32, out: &mut DemoOutput) -> EngineResult {
     let start = Instant::now();
-    show.progress(
+    out.print_progress(
         "tree",
         &format!("writing {} files", thousands(files.into())),
     );
-    let mut command = stage.part(&stage.nodes[0].host, "tree");
+    let mut command = env.part_command(&env.nodes[0].host, "tree");
     command
-        .arg(stage.places.data.join("tree"))
+        .arg(env.paths.data.join("tree"))
         .args(["--files", &files.to_string()])
         .arg("--manifest")
-        .arg(stage.path("manifest"));
-    let built: Built = answer(&mut command, "cannot build the tree")?;
+        .arg(env.path("manifest"));
+    let built: TreeSize = run_for_json(&mut command, "cannot build the tree")?;
     let seconds = start.elapsed().as_secs_f64();
-    show.settled();
-    show.step(
+    out.clear_progress();
+    out.print_step(
         "tree",
         format!(
             "{} files, {}, in {seconds:.1} s on node1",
             thousands(built.files),
-            render::bytes(built.bytes)
+            render::format_bytes(built.bytes)
         ),
     );
-    show.fact("files", built.files);
-    show.fact("bytes", built.bytes);
-    stage.interrupt.check()
+    out.add_result("files", built.files);
+    out.add_result("bytes", built.bytes);
+    env.interrupt.check()
 }
 
-/// Daemons, the order to start, the word which side is good, the first copy.
-pub fn start(stage: &mut Stage, files: u32, show: &mut Show) -> Outcome {
-    let begun = Instant::now();
-    for node in &mut stage.nodes {
+/// Starts the daemons and the module, promotes node1 and waits for the initial sync.
+pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> EngineResult {
+    let started = Instant::now();
+    for node in &mut env.nodes {
         node.start_daemon()?;
     }
-    let first = &stage.nodes[0];
-    let heard = |status: &ModuleStatus| {
+    let first = &env.nodes[0];
+    let all_reachable = |status: &ModuleStatus| {
         !status.nodes.is_empty() && status.nodes.iter().all(|on| on.reachable)
     };
-    first.reach(
-        "able to hear node2",
-        PATIENCE,
-        &stage.interrupt,
-        heard,
+    first.wait_for(
+        "connected to node2",
+        STEP_TIMEOUT,
+        &env.interrupt,
+        all_reachable,
         |_| {},
     )?;
-    first.call::<Ordered>(&Request::Start(order()))?;
-    promote(stage)?;
+    first.call::<CommandResponse>(&Request::Start(module_command()))?;
+    promote_first_node(env)?;
     let serving = |status: &ModuleStatus| {
-        matches!(status.here.state.as_str(), "ALONE" | "PRIM")
-            && status.here.readiness == Readiness::Ready
+        matches!(status.local.state.as_str(), "ALONE" | "PRIM")
+            && status.local.readiness == Readiness::Ready
     };
-    first.reach("primary", PATIENCE, &stage.interrupt, serving, |_| {})?;
-    let served = begun.elapsed().as_secs_f64();
-    first.reach("in sync", COPY, &stage.interrupt, in_sync, |status| {
-        if let Some(resync) = &status.resync {
-            show.progress(
-                "copy",
-                &format!(
-                    "{} of {} files",
-                    thousands(resync.files_done),
-                    thousands(files.into())
-                ),
-            );
-        }
-    })?;
-    let seconds = begun.elapsed().as_secs_f64();
-    show.settled();
-    show.step(
+    first.wait_for("primary", STEP_TIMEOUT, &env.interrupt, serving, |_| {})?;
+    let served = started.elapsed().as_secs_f64();
+    first.wait_for(
+        "in sync",
+        INITIAL_SYNC_TIMEOUT,
+        &env.interrupt,
+        is_in_sync,
+        |status| {
+            if let Some(resync) = &status.resync {
+                out.print_progress(
+                    "copy",
+                    &format!(
+                        "{} of {} files",
+                        thousands(resync.files_done),
+                        thousands(files.into())
+                    ),
+                );
+            }
+        },
+    )?;
+    let seconds = started.elapsed().as_secs_f64();
+    out.clear_progress();
+    out.print_step(
         "start",
         format!(
-            "node1 serves {} after {served:.1} s (the operator named it: promote --accept first)",
-            hosts::VIRTUAL
+            "node1 serves {} after {served:.1} s (chosen by the operator: promote --accept first)",
+            hosts::VIRTUAL_IP
         ),
     );
-    show.step(
+    out.print_step(
         "copy",
-        format!("both nodes equal after {seconds:.1} s, encrypted: node1 PRIM, node2 SECOND"),
+        format!("in sync after {seconds:.1} s over an encrypted link: node1 PRIM, node2 SECOND"),
     );
-    show.fact("serve_seconds", served);
-    show.fact("copy_seconds", seconds);
+    out.add_result("serve_seconds", served);
+    out.add_result("copy_seconds", seconds);
     Ok(())
 }
 
-/// Refused as long as the module's start is under way.
-fn promote(stage: &Stage) -> Outcome {
-    let until = Instant::now() + PATIENCE;
+/// Promotes node1. The command is retried, because it is refused while the module is starting.
+fn promote_first_node(env: &DemoEnv) -> EngineResult {
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        stage.interrupt.check()?;
-        let order = Order {
+        env.interrupt.check()?;
+        let command = ModuleCommand {
             node: Some("node1".to_owned()),
             accept: Some(Accept::First),
-            ..order()
+            ..module_command()
         };
-        let promoted = stage.nodes[0].call::<Ordered>(&Request::Promote(order));
+        let promoted = env.nodes[0].call::<CommandResponse>(&Request::Promote(command));
         match promoted {
-            Err(why) if why.kind == FailureKind::Refused && Instant::now() < until => {
+            Err(err) if err.kind == FailureKind::Refused && Instant::now() < deadline => {
                 std::thread::sleep(std::time::Duration::from_millis(50))
             }
             promoted => return promoted.map(drop),
@@ -159,198 +165,212 @@ fn promote(stage: &Stage) -> Outcome {
     }
 }
 
-/// How long the plain directory is measured for comparison.
-const PLAIN: u64 = 2;
+/// The duration in seconds of the baseline measurement on an unreplicated directory.
+const BASELINE_SECONDS: u64 = 2;
 
-/// The ledger application on a plain directory of the same disk.
-pub fn plain(stage: &Stage, show: &mut Show) -> Outcome {
-    show.say("");
-    show.latency_heading();
-    let mut command: Command = stage.part(&stage.nodes[0].host, "ledger");
-    command.arg(stage.places.disk.join("plain")).args([
+/// Measures the ledger application on an unreplicated directory of the same disk.
+pub fn measure_baseline(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
+    out.print_line("");
+    out.print_latency_heading();
+    let mut command: Command = env.part_command(&env.nodes[0].host, "ledger");
+    command.arg(env.paths.disk.join("plain")).args([
         "--seconds",
-        &PLAIN.to_string(),
+        &BASELINE_SECONDS.to_string(),
         "--workers",
         &WORKERS.to_string(),
     ]);
-    let cannot = failed("cannot run the ledger application");
+    let to_failure = failed("cannot run the ledger application");
     let mut child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .map_err(cannot)?;
-    let out = child
+        .map_err(to_failure)?;
+    let stdout = child
         .stdout
         .take()
-        .ok_or_else(|| cannot(io::ErrorKind::BrokenPipe.into()))?;
-    let latencies = Recorder::start(out, &stage.path("plain.record"))?.finish()?;
+        .ok_or_else(|| to_failure(io::ErrorKind::BrokenPipe.into()))?;
+    let latencies = Recorder::start(stdout, &env.path("plain.record"))?.finish()?;
     let _ = child.wait();
     let count = latencies.values().map(Histogram::total).sum();
-    show.latency_row("plain", &latencies, Duration::from_secs(PLAIN), count);
-    show.fact("plain", latencies_json(&latencies));
-    stage.interrupt.check()
+    out.print_latency_row(
+        "plain",
+        &latencies,
+        Duration::from_secs(BASELINE_SECONDS),
+        count,
+    );
+    out.add_result("plain", latencies_json(&latencies));
+    env.interrupt.check()
 }
 
-/// Shows for so many seconds how the application does.
-pub fn live(stage: &Stage, work: &mut Work, seconds: u64, show: &mut Show) -> Outcome {
-    work.until(
-        "the application does not answer its clients",
-        stage,
-        |served| !served.by.is_empty(),
+/// Shows the application's throughput and latency for `seconds` seconds.
+pub fn measure_replicated(
+    env: &DemoEnv,
+    work: &mut Workload,
+    seconds: u64,
+    out: &mut DemoOutput,
+) -> EngineResult {
+    work.wait_until(
+        "the application does not respond to its clients",
+        env,
+        |served| !served.host.is_empty(),
     )?;
-    work.recorder.window();
+    work.recorder.take_window();
     let (since, mut total) = (Instant::now(), Latencies::new());
     for second in 1..=seconds {
-        let looked = Instant::now();
-        stage
-            .interrupt
+        let window_start = Instant::now();
+        env.interrupt
             .sleep_until(since + Duration::from_secs(second))?;
-        let window = work.recorder.window();
-        show.latency_row(
+        let window = work.recorder.take_window();
+        out.print_latency_row(
             &format!("both  {second:>3} s"),
             &window,
-            looked.elapsed(),
+            window_start.elapsed(),
             work.recorder.count(),
         );
         for (kind, latencies) in &window {
             total.entry(kind.clone()).or_default().merge(latencies);
         }
     }
-    show.fact("replicated", latencies_json(&total));
+    out.add_result("replicated", latencies_json(&total));
     Ok(())
 }
 
-/// To node `to`.
-pub fn swap(stage: &Stage, work: &mut Work, to: usize, show: &mut Show) -> Outcome {
-    let name = stage.nodes[to].name();
-    show.head(format!("4  Swap under load: back to {name}"));
-    work.recorder.mark();
-    let until = Instant::now() + PATIENCE;
+/// Performs a switchover to node `to`.
+pub fn switch_over(
+    env: &DemoEnv,
+    work: &mut Workload,
+    to: usize,
+    out: &mut DemoOutput,
+) -> EngineResult {
+    let name = env.nodes[to].name();
+    out.print_title(format!("4  Switchover under load: back to {name}"));
+    work.recorder.reset_counters();
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        stage.interrupt.check()?;
-        match stage.nodes[0].call::<Ordered>(&Request::Swap(order())) {
-            // Both nodes have to know that they are ready.
-            Err(why) if why.kind == FailureKind::Refused && Instant::now() < until => {
+        env.interrupt.check()?;
+        match env.nodes[0].call::<CommandResponse>(&Request::Swap(module_command())) {
+            // The command is refused until both nodes know that they are ready.
+            Err(err) if err.kind == FailureKind::Refused && Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(50))
             }
-            asked => break asked.map(drop)?,
+            result => break result.map(drop)?,
         }
     }
-    let served = work.until("the other node does not take over", stage, |served| {
-        served.by == name
+    let served = work.wait_until("the other node did not take over", env, |served| {
+        served.host == name
     })?;
-    show.step(
-        "no service",
+    out.print_step(
+        "outage",
         format!(
-            "{} from the last answer of one to the first of the other",
+            "{} from the old primary's last response to the new primary's first",
             milliseconds(served.gap)
         ),
     );
-    show.fact("swap_seconds", served.gap.as_secs_f64());
-    stage.nodes[to].reach("in sync", PATIENCE, &stage.interrupt, in_sync, |_| {})?;
-    show.step(
+    out.add_result("swap_seconds", served.gap.as_secs_f64());
+    env.nodes[to].wait_for("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    out.print_step(
         "roles",
-        format!(
-            "{name} PRIM, {} SECOND, both have everything",
-            stage.nodes[1 - to].name()
-        ),
+        format!("{name} PRIM, {} SECOND, in sync", env.nodes[1 - to].name()),
     );
     Ok(())
 }
 
-/// Kills it, and compares what its successor has with what was acknowledged.
-pub fn loss(stage: &mut Stage, work: &mut Work, app: App, show: &mut Show) -> Outcome {
-    show.head("2  node1 dies: its cables and all its processes at once");
-    work.recorder.mark();
-    hosts::set(&stage.outside, 0, Cables::All, false)?;
-    stage.nodes[0].kill();
-    let served = work.until("node2 does not take over", stage, |served| {
-        served.by == "node2"
+/// Kills the primary, and checks that the new primary has all acknowledged operations.
+pub fn fail_primary(
+    env: &mut DemoEnv,
+    work: &mut Workload,
+    app: App,
+    out: &mut DemoOutput,
+) -> EngineResult {
+    out.print_title("2  node1 fails: all its links and processes at once");
+    work.recorder.reset_counters();
+    hosts::set_links(&env.outside, 0, Links::All, false)?;
+    env.nodes[0].kill();
+    let served = work.wait_until("node2 did not take over", env, |served| {
+        served.host == "node2"
     })?;
-    show.step(
+    out.print_step(
         "outage",
         format!(
-            "{} from the last answer of node1 to the first of node2",
+            "{} from node1's last response to node2's first",
             milliseconds(served.gap)
         ),
     );
-    show.fact("outage_seconds", served.gap.as_secs_f64());
-    // Whoever looked in vain has found node2 by now, or is still looking: its last connection is over either way.
-    stage
-        .interrupt
-        .sleep(std::time::Duration::from_millis(300))?;
-    let findings = app.findings(stage, 1)?;
-    show.findings(app.unit(), &findings);
-    show.fact("after_loss", serde_json::json!(findings));
-    verdict(&findings)
+    out.add_result("outage_seconds", served.gap.as_secs_f64());
+    // Give every client time to abandon its connection to node1, whether or not it has found node2.
+    env.interrupt.sleep(std::time::Duration::from_millis(300))?;
+    let findings = app.check_data(env, 1)?;
+    out.print_findings(app.unit(), &findings);
+    out.add_result("after_loss", serde_json::json!(findings));
+    check_findings(&findings)
 }
 
-/// How long the survivor works alone before.
-const ALONE: Duration = Duration::from_secs(2);
+/// The time for which the surviving node runs degraded before its peer returns.
+const DEGRADED_DURATION: Duration = Duration::from_secs(2);
 
-/// Boots node `back`, and waits until it has everything.
-pub fn comeback(
-    stage: &mut Stage,
-    work: &mut Work,
-    back: usize,
+/// Boots node `returning` and waits until it is in sync.
+pub fn rejoin_node(
+    env: &mut DemoEnv,
+    work: &mut Workload,
+    returning: usize,
     files: Option<u32>,
-    show: &mut Show,
-) -> Outcome {
-    show.head(format!(
-        "3  {} comes back, {} goes on working",
-        stage.nodes[back].name(),
-        stage.nodes[1 - back].name()
+    out: &mut DemoOutput,
+) -> EngineResult {
+    out.print_title(format!(
+        "3  {} returns while {} keeps serving",
+        env.nodes[returning].name(),
+        env.nodes[1 - returning].name()
     ));
-    stage.interrupt.sleep(ALONE)?;
-    let estimate: Estimate = stage.nodes[1 - back]
-        .engine(engine::api::Request::Estimate {})
+    env.interrupt.sleep(DEGRADED_DURATION)?;
+    let estimate: Estimate = env.nodes[1 - returning]
+        .call_engine(engine::api::Request::Estimate {})
         .unwrap_or_default();
-    work.recorder.mark();
-    let begun = Instant::now();
-    let Stage { nodes, outside, .. } = stage;
-    nodes[back].boot(outside)?;
-    let booted = begun.elapsed();
-    let survivor = &stage.nodes[1 - back];
-    survivor.reach("in sync", PATIENCE, &stage.interrupt, in_sync, |_| {})?;
-    let took = begun.elapsed().saturating_sub(booted);
-    let (looked, sent) = survivor.resynced().unwrap_or_default();
+    work.recorder.reset_counters();
+    let started = Instant::now();
+    let DemoEnv { nodes, outside, .. } = env;
+    nodes[returning].boot(outside)?;
+    let booted = started.elapsed();
+    let survivor = &env.nodes[1 - returning];
+    survivor.wait_for("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    let elapsed = started.elapsed().saturating_sub(booted);
+    let (examined, sent) = survivor.last_resync().unwrap_or_default();
     let everything = estimate.everything;
-    let served = work.recorder.served();
-    show.step(
+    let served = work.recorder.service_stats();
+    out.print_step(
         "resync",
         format!(
             "{}, sent {} of {} changed, in {:.1} s",
-            scanned(everything, files),
-            render::bytes(sent),
-            render::bytes(estimate.bytes_at_most.max(sent)),
-            took.as_secs_f64()
+            describe_scan(everything, files),
+            render::format_bytes(sent),
+            render::format_bytes(estimate.bytes_at_most.max(sent)),
+            elapsed.as_secs_f64()
         ),
     );
-    show.step(
+    out.print_step(
         "",
         format!(
-            "{} objects had changed; nothing else was looked at",
-            thousands(looked)
+            "{} objects had changed; no others were examined",
+            thousands(examined)
         ),
     );
-    show.step(
+    out.print_step(
         "application",
         format!(
             "never stopped: {} acknowledged meanwhile, longest pause {}",
-            thousands(served.since),
+            thousands(served.ack_count),
             milliseconds(served.gap)
         ),
     );
-    show.fact(
+    out.add_result(
         "comeback",
-        json!({ "everything_scanned": everything, "objects": looked, "bytes_sent": sent, "bytes_changed": estimate.bytes_at_most,
-                "seconds": took.as_secs_f64(), "longest_pause_seconds": served.gap.as_secs_f64() }),
+        json!({ "everything_scanned": everything, "objects": examined, "bytes_sent": sent, "bytes_changed": estimate.bytes_at_most,
+                "seconds": elapsed.as_secs_f64(), "longest_pause_seconds": served.gap.as_secs_f64() }),
     );
-    stage.interrupt.check()
+    env.interrupt.check()
 }
 
-/// How much was looked at although it had not changed.
-fn scanned(everything: bool, files: Option<u32>) -> String {
+/// Describes how many unchanged files the resync scanned.
+fn describe_scan(everything: bool, files: Option<u32>) -> String {
     match (everything, files) {
         (true, _) => "scanned everything".into(),
         (false, Some(files)) => format!("scanned 0 of {} files", thousands(files.into())),
@@ -358,7 +378,7 @@ fn scanned(everything: bool, files: Option<u32>) -> String {
     }
 }
 
-/// What the machine says when a node may no longer serve, or gives way.
+/// The reason codes with which a node stops serving or yields to its peer.
 const REFUSALS: [&str; 6] = [
     "fenced",
     "superseded",
@@ -367,183 +387,201 @@ const REFUSALS: [&str; 6] = [
     "engine_died",
     "engine_ended",
 ];
-/// How long both are awake and apart.
-const APART: Duration = Duration::from_secs(1);
+/// The time for which both nodes run while partitioned.
+const PARTITION_DURATION: Duration = Duration::from_secs(1);
 
-/// Node1 is the primary before, node2 after.
-pub fn cut(stage: &Stage, work: &mut Work, show: &mut Show) -> Outcome {
-    show.head("5  Both links between the nodes cut, and the primary paused");
-    let [first, second] = &stage.nodes;
-    let known = last_number(&first.events());
-    work.recorder.mark();
-    hosts::set(&stage.outside, 0, Cables::Between, false)?;
+/// Partitions the nodes and pauses the primary. node1 is the primary before this step, and node2
+/// after it.
+pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput) -> EngineResult {
+    out.print_title("5  Both links between the nodes are cut and the primary is paused");
+    let [first, second] = &env.nodes;
+    let after_seq = last_seq(&first.events());
+    work.recorder.reset_counters();
+    hosts::set_links(&env.outside, 0, Links::BetweenNodes, false)?;
     first.host.pause();
-    let served = work.until("node2 does not take over", stage, |served| {
-        served.by == "node2"
+    let served = work.wait_until("node2 did not take over", env, |served| {
+        served.host == "node2"
     })?;
-    show.step(
+    out.print_step(
         "outage",
         format!(
-            "{}, then node2 serves: the witness let one go on",
+            "{}, then node2 serves with the witness's grant",
             milliseconds(served.gap)
         ),
     );
     first.host.resume();
-    let idle = |status: &ModuleStatus| !matches!(status.here.state.as_str(), "PRIM" | "ALONE" | "");
-    first.reach(
-        "aware that it may not serve",
-        PATIENCE,
-        &stage.interrupt,
+    let idle =
+        |status: &ModuleStatus| !matches!(status.local.state.as_str(), "PRIM" | "ALONE" | "");
+    first.wait_for(
+        "aware that it was superseded",
+        STEP_TIMEOUT,
+        &env.interrupt,
         idle,
         |_| {},
     )?;
-    stage.interrupt.sleep(APART)?;
-    let words = refusal(&first.events(), known);
-    show.step(
-        "node1 wakes",
-        format!("and says: {}", output::one_line(&words)),
+    env.interrupt.sleep(PARTITION_DURATION)?;
+    let reason = refusal_reason(&first.events(), after_seq);
+    out.print_step(
+        "node1 resumes",
+        format!("and reports: {}", output::one_line(&reason)),
     );
-    let turns = work.recorder.served().turns;
+    let turns = work.recorder.service_stats().host_changes;
     if turns != 1 {
-        return Err(broken(
-            "two nodes acknowledged in turn",
-            format!("{turns} changes of who acknowledged"),
+        return Err(guarantee_violated(
+            "both nodes acknowledged writes alternately",
+            format!("the acknowledging node changed {turns} times"),
         ));
     }
-    show.step(
+    out.print_step(
         "one writer",
-        "node1 has acknowledged nothing since node2 serves",
+        "node1 has acknowledged nothing since node2 took over",
     );
-    hosts::set(&stage.outside, 0, Cables::Between, true)?;
-    second.reach("in sync", PATIENCE, &stage.interrupt, in_sync, |_| {})?;
-    show.step("healed", "links back: node2 PRIM, node1 SECOND, by itself");
-    show.fact(
+    hosts::set_links(&env.outside, 0, Links::BetweenNodes, true)?;
+    second.wait_for("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    out.print_step(
+        "recovered",
+        "links restored; resynced automatically: node2 PRIM, node1 SECOND",
+    );
+    out.add_result(
         "cut",
-        json!({ "outage_seconds": served.gap.as_secs_f64(), "refusal": words, "writers": 1 }),
+        json!({ "outage_seconds": served.gap.as_secs_f64(), "refusal": reason, "writers": 1 }),
     );
     Ok(())
 }
 
-fn last_number(events: &[Entry]) -> u64 {
+fn last_seq(events: &[Entry]) -> u64 {
     events.iter().map(|event| event.seq).max().unwrap_or(0)
 }
 
-/// The first refusal after event `known`, else the first change of state.
-fn refusal(events: &[Entry], known: u64) -> String {
+/// Returns the reason of the first refusal after event `after_seq`, or else that of the first state
+/// change.
+fn refusal_reason(events: &[Entry], after_seq: u64) -> String {
     let new = || {
         events
             .iter()
-            .filter(|event| event.kind == Kind::State && event.seq > known)
+            .filter(|event| event.kind == EventKind::State && event.seq > after_seq)
     };
     let refused = |event: &&Entry| REFUSALS.contains(&event.reason_code.as_str());
     let found = new().find(refused).or_else(|| new().next());
     found.map_or_else(|| "nothing".to_owned(), |event| event.reason.clone())
 }
 
-/// Differences that are shown.
-const SHOWN: usize = 5;
+/// The maximum number of differences that are shown.
+const MAX_SHOWN_DIFFERENCES: usize = 5;
 
-/// Ends the clients, and compares: record with data, tree with what was written, both trees with each other.
-pub fn compare(stage: &Stage, work: Work, app: App, show: &mut Show) -> Outcome {
-    show.head("6  Compared, by code that the product does not use");
+/// Stops the clients and makes three comparisons: the clients' record with the data, the two trees
+/// with each other, and the generated files with their manifest.
+pub fn verify_results(
+    env: &DemoEnv,
+    work: Workload,
+    app: App,
+    out: &mut DemoOutput,
+) -> EngineResult {
+    out.print_title("6  Verification by code that is independent of the product");
     let latencies = work.stop()?;
-    show.fact("all", latencies_json(&latencies));
-    let findings = app.findings(stage, 1)?;
-    show.findings(app.unit(), &findings);
-    show.fact("result", json!(findings));
-    verdict(&findings)?;
-    let text = trees(stage, app)?;
-    let excluded = stage.excluded()?;
-    let [first, second] = text.map(|text| tree::without(&text, &excluded));
-    let differing = tree::differing(&first, &second, SHOWN);
+    out.add_result("all", latencies_json(&latencies));
+    let findings = app.check_data(env, 1)?;
+    out.print_findings(app.unit(), &findings);
+    out.add_result("result", json!(findings));
+    check_findings(&findings)?;
+    let text = list_both_trees(env, app)?;
+    let excluded = env.exclude_patterns()?;
+    let [first, second] = text.map(|text| tree::without_excluded(&text, &excluded));
+    let differing = tree::differing_paths(&first, &second, MAX_SHOWN_DIFFERENCES);
     let count = first.lines().count();
-    show.fact(
+    out.add_result(
         "compared",
         json!({ "paths": count, "equal": differing.is_empty(), "differing": differing }),
     );
     if !differing.is_empty() {
-        return Err(broken("the nodes' trees differ", differing.join(", ")));
+        return Err(guarantee_violated(
+            "the nodes' trees differ",
+            differing.join(", "),
+        ));
     }
-    show.step(
+    out.print_step(
         "trees",
         format!(
             "{} paths of node1 and node2: equal",
             thousands(count as u64)
         ),
     );
-    show.step(
+    out.print_step(
         "",
         "names, types, content, modes, owners, times to the nanosecond, links, attributes",
     );
     if app == App::Ledger {
-        written(stage, show)
+        check_manifest(env, out)
     } else {
         Ok(())
     }
 }
 
-/// As both nodes show them, with nothing in flight.
-fn trees(stage: &Stage, app: App) -> Result<[String; 2], Failure> {
+/// Returns the listings of both nodes' trees, taken with no writes in flight.
+fn list_both_trees(env: &DemoEnv, app: App) -> Result<[String; 2], Failure> {
     if app == App::Ledger {
-        stage.nodes[1].engine::<Synced>(engine::api::Request::Sync {})?;
+        env.nodes[1].call_engine::<SyncResponse>(engine::api::Request::Sync {})?;
     } else {
-        // A database writes by itself.
-        stage.nodes[1].call::<Ordered>(&Request::Stop(order()))?;
-        for node in &stage.nodes {
-            node.reach(
+        // A database writes even without clients, so stop it.
+        env.nodes[1].call::<CommandResponse>(&Request::Stop(module_command()))?;
+        for node in &env.nodes {
+            node.wait_for(
                 "stopped",
-                PATIENCE,
-                &stage.interrupt,
-                |status| status.here.state == "STOP",
+                STEP_TIMEOUT,
+                &env.interrupt,
+                |status| status.local.state == "STOP",
                 |_| {},
             )?;
         }
     }
-    let [first, second] = [list(stage, 0)?, list(stage, 1)?].map(|(child, path)| read(child, path));
+    let [first, second] = [spawn_listing(env, 0)?, spawn_listing(env, 1)?]
+        .map(|(child, path)| read_listing(child, path));
     Ok([first?, second?])
 }
 
-fn list(stage: &Stage, at: usize) -> Result<(Child, PathBuf), Failure> {
-    let cannot = failed("cannot list a tree");
-    let path = stage.path(&format!("listing{}", at + 1));
-    let mut command = stage.part(&stage.nodes[at].host, "list");
+fn spawn_listing(env: &DemoEnv, index: usize) -> Result<(Child, PathBuf), Failure> {
+    let to_failure = failed("cannot list a tree");
+    let path = env.path(&format!("listing{}", index + 1));
+    let mut command = env.part_command(&env.nodes[index].host, "list");
     command
-        .arg(&stage.places.data)
-        .stdout(File::create(&path).map_err(cannot)?)
+        .arg(&env.paths.data)
+        .stdout(File::create(&path).map_err(to_failure)?)
         .stderr(Stdio::null());
-    Ok((command.spawn().map_err(cannot)?, path))
+    Ok((command.spawn().map_err(to_failure)?, path))
 }
 
-fn read(mut child: Child, path: PathBuf) -> Result<String, Failure> {
-    let cannot = failed("cannot list a tree");
-    if !child.wait().map_err(cannot)?.success() {
-        return Err(cannot(std::io::Error::other("a file could not be read")));
+fn read_listing(mut child: Child, path: PathBuf) -> Result<String, Failure> {
+    let to_failure = failed("cannot list a tree");
+    if !child.wait().map_err(to_failure)?.success() {
+        return Err(to_failure(std::io::Error::other(
+            "a file could not be read",
+        )));
     }
-    fs::read_to_string(path).map_err(cannot)
+    fs::read_to_string(path).map_err(to_failure)
 }
 
-/// The tree is what was written into it at the beginning.
-fn written(stage: &Stage, show: &mut Show) -> Outcome {
-    let mut command = stage.part(&stage.nodes[1].host, "check-tree");
+/// Checks that the generated tree still matches its manifest.
+fn check_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
+    let mut command = env.part_command(&env.nodes[1].host, "check-tree");
     command
-        .arg(stage.places.data.join("tree"))
+        .arg(env.paths.data.join("tree"))
         .arg("--manifest")
-        .arg(stage.path("manifest"));
+        .arg(env.path("manifest"));
     let findings: crate::demo::check::Findings =
-        crate::demo::answer(&mut command, "cannot read the tree")?;
-    show.step(
+        crate::demo::run_for_json(&mut command, "cannot read the tree")?;
+    out.print_step(
         "files",
         format!(
-            "{} of {} are what was written in step 1",
+            "{} of {} match the data written in step 1",
             thousands(findings.files_equal),
             thousands(findings.files)
         ),
     );
-    if findings.tree_equal() {
+    if findings.is_tree_equal() {
         Ok(())
     } else {
-        Err(broken(
-            "the tree is not what was written",
+        Err(guarantee_violated(
+            "the tree differs from the data that was written",
             findings.problems.join(", "),
         ))
     }
@@ -554,14 +592,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_of_the_refusal_are_found() {
+    fn finds_reason_of_first_refusal() {
         let event = |seq: u64, code: &str| Entry {
             schema: 1,
             seq,
             time: String::new(),
             node: String::new(),
             module: String::new(),
-            kind: Kind::State,
+            kind: EventKind::State,
             state: String::new(),
             reason: format!("{code} {seq}"),
             reason_code: code.to_owned(),
@@ -573,8 +611,8 @@ mod tests {
             event(3, "fenced"),
             event(4, "peer_serves"),
         ];
-        assert_eq!(refusal(&events, 1), "fenced 3");
-        assert_eq!(refusal(&events, 3), "peer_serves 4");
-        assert_eq!(refusal(&events, last_number(&events)), "nothing");
+        assert_eq!(refusal_reason(&events, 1), "fenced 3");
+        assert_eq!(refusal_reason(&events, 3), "peer_serves 4");
+        assert_eq!(refusal_reason(&events, last_seq(&events)), "nothing");
     }
 }

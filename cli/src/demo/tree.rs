@@ -1,7 +1,8 @@
-//! A tree of many files is built, with the digests of what was written.
+//! Generates a tree of many files with a manifest of their digests, and lists trees for comparison.
 //!
-//! A whole tree is listed as lines, with nothing of the product: path, type, mode, owner, modification time to the nanosecond,
-//! links, content by BLAKE3, target, device, extended attributes. Equal lines: equal trees.
+//! The listing uses no product code. Each line contains the path, type, mode, owner, modification
+//! time in nanoseconds, links, BLAKE3 digest of the content, symlink target, device number and
+//! extended attributes. Two trees are equal if their listings are.
 
 use super::{failed, on_all_cores};
 use fsrepl::report::Failure;
@@ -13,44 +14,44 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-const FILES_PER_FOLDER: u32 = 100;
-const FOLDERS_PER_FOLDER: u32 = 32;
+const FILES_PER_DIR: u32 = 100;
+const SUBDIRS_PER_DIR: u32 = 32;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Built {
+pub struct TreeSize {
     pub files: u64,
     pub bytes: u64,
 }
 
-/// Writes `files` files beneath `root`, and a line `DIGEST PATH` for each into `manifest`.
-pub fn build(root: &Path, files: u32, manifest: &Path) -> Result<Built, Failure> {
-    let folders = on_all_cores(files.div_ceil(FILES_PER_FOLDER) as usize, |folder| {
-        build_folder(root, files, folder as u32)
+/// Writes `files` files under `root`, and a line `DIGEST PATH` for each to `manifest`.
+pub fn build(root: &Path, files: u32, manifest: &Path) -> Result<TreeSize, Failure> {
+    let directories = on_all_cores(files.div_ceil(FILES_PER_DIR) as usize, |dir_index| {
+        build_directory(root, files, dir_index as u32)
     });
-    let (lines, bytes): (String, Vec<u64>) = folders
+    let (lines, bytes): (String, Vec<u64>) = directories
         .map_err(failed("cannot build the tree"))?
         .into_iter()
         .unzip();
     fs::write(manifest, lines).map_err(failed("cannot write the tree's digests"))?;
-    Ok(Built {
+    Ok(TreeSize {
         files: files.into(),
         bytes: bytes.iter().sum(),
     })
 }
 
-/// Its lines of the manifest, and its bytes.
-fn build_folder(root: &Path, files: u32, folder: u32) -> io::Result<(String, u64)> {
+/// Writes the files of one directory. Returns its manifest lines and its size in bytes.
+fn build_directory(root: &Path, files: u32, dir_index: u32) -> io::Result<(String, u64)> {
     let (mut lines, mut bytes, mut content) = (String::new(), 0, Vec::new());
-    let below = format!(
+    let relative = format!(
         "{:03}/{:02}",
-        folder / FOLDERS_PER_FOLDER,
-        folder % FOLDERS_PER_FOLDER
+        dir_index / SUBDIRS_PER_DIR,
+        dir_index % SUBDIRS_PER_DIR
     );
-    fs::create_dir_all(root.join(&below))?;
-    let first = folder * FILES_PER_FOLDER;
-    for number in first..(first + FILES_PER_FOLDER).min(files) {
-        fill(number, &mut content);
-        let path = format!("{below}/file-{number:07}");
+    fs::create_dir_all(root.join(&relative))?;
+    let first = dir_index * FILES_PER_DIR;
+    for number in first..(first + FILES_PER_DIR).min(files) {
+        generate_content(number, &mut content);
+        let path = format!("{relative}/file-{number:07}");
         fs::write(root.join(&path), &content)?;
         bytes += content.len() as u64;
         lines += &format!("{} {path}\n", blake3::hash(&content));
@@ -58,23 +59,24 @@ fn build_folder(root: &Path, files: u32, folder: u32) -> io::Result<(String, u64
     Ok((lines, bytes))
 }
 
-/// Sizes are those of mail and web content: small, now and then a larger one.
-fn fill(number: u32, content: &mut Vec<u8>) {
+/// Generates the content of a file. As with mail or web content, most files are small and a few are
+/// larger.
+fn generate_content(number: u32, content: &mut Vec<u8>) {
     let mut state = u64::from(number).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let size = if number % 1000 == 999 {
         256 * 1024
     } else {
-        64 + (mix(&mut state) % 2000) as usize
+        64 + (next_random(&mut state) % 2000) as usize
     };
     content.clear();
     while content.len() < size {
-        content.extend_from_slice(&mix(&mut state).to_le_bytes());
+        content.extend_from_slice(&next_random(&mut state).to_le_bytes());
     }
     content.truncate(size);
 }
 
-/// splitmix64: fast, and no two files alike.
-fn mix(state: &mut u64) -> u64 {
+/// SplitMix64, which is fast and gives every file different content.
+fn next_random(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -82,57 +84,57 @@ fn mix(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Of the product, invisible through its mount.
-const HIDDEN: &str = ".understudy";
-/// Longest list of names of extended attributes, and longest value.
-const ATTRIBUTE: usize = 64 * 1024;
+/// The product's metadata directory, which is not visible through the mount.
+const META_DIR: &str = ".understudy";
+/// The maximum size in bytes of an extended attribute's value or of the list of names.
+const MAX_XATTR_LEN: usize = 64 * 1024;
 
-/// Writes the lines of the tree beneath `root`, sorted. Gives back how many.
+/// Writes the sorted listing of the tree under `root`. Returns the number of lines.
 pub fn list(root: &Path, out: &mut impl Write) -> io::Result<usize> {
     let mut paths = vec![root.to_owned()];
-    collect(root, root, &mut paths)?;
+    collect_paths(root, root, &mut paths)?;
     paths.sort_unstable();
-    let lines = on_all_cores(paths.len(), |at| line(root, &paths[at]))?;
-    // A file of several names is told by the first of them.
+    let lines = on_all_cores(paths.len(), |index| describe_path(root, &paths[index]))?;
+    // A hard link refers to the first name of its file.
     let mut first: HashMap<u64, usize> = HashMap::new();
-    for (at, (inode, links, text)) in lines.into_iter().enumerate() {
-        let same = if links > 1 {
-            *first.entry(inode).or_insert(at)
+    for (index, (inode, links, text)) in lines.into_iter().enumerate() {
+        let first_link = if links > 1 {
+            *first.entry(inode).or_insert(index)
         } else {
-            at
+            index
         };
         writeln!(
             out,
             "{text} links={links}{}",
-            if same == at {
+            if first_link == index {
                 String::new()
             } else {
-                format!(" same-as={}", paths[same].display())
+                format!(" same-as={}", paths[first_link].display())
             }
         )?;
     }
     Ok(paths.len())
 }
 
-fn collect(root: &Path, dir: &Path, paths: &mut Vec<PathBuf>) -> io::Result<()> {
+fn collect_paths(root: &Path, dir: &Path, paths: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if dir == root && entry.file_name() == HIDDEN {
+        if dir == root && entry.file_name() == META_DIR {
             continue;
         }
         paths.push(entry.path());
         if entry.file_type()?.is_dir() {
-            collect(root, &entry.path(), paths)?;
+            collect_paths(root, &entry.path(), paths)?;
         }
     }
     Ok(())
 }
 
-/// Inode, links (of what is no directory), and the line.
-fn line(root: &Path, path: &Path) -> io::Result<(u64, u64, String)> {
+/// Returns the inode number, the link count (1 for a directory) and the listing line of a path.
+fn describe_path(root: &Path, path: &Path) -> io::Result<(u64, u64, String)> {
     let meta = fs::symlink_metadata(path)?;
     let kind = meta.file_type();
-    let what = if kind.is_dir() {
+    let description = if kind.is_dir() {
         "dir".into()
     } else if kind.is_symlink() {
         format!(
@@ -140,7 +142,7 @@ fn line(root: &Path, path: &Path) -> io::Result<(u64, u64, String)> {
             escaped(fs::read_link(path)?.as_os_str().as_bytes())
         )
     } else if kind.is_file() {
-        format!("file {} {}", meta.size(), content(path)?)
+        format!("file {} {}", meta.size(), hash_content(path)?)
     } else if kind.is_block_device() || kind.is_char_device() {
         format!("device {}", meta.rdev())
     } else {
@@ -156,11 +158,15 @@ fn line(root: &Path, path: &Path) -> io::Result<(u64, u64, String)> {
     Ok((
         meta.ino(),
         links,
-        format!("/{name} {what} {}{}", numbers(&meta), attributes(path)?),
+        format!(
+            "/{name} {description} {}{}",
+            describe_metadata(&meta),
+            describe_xattrs(path)?
+        ),
     ))
 }
 
-fn numbers(meta: &Metadata) -> String {
+fn describe_metadata(meta: &Metadata) -> String {
     format!(
         "mode={:o} owner={}:{} time={}.{:09}",
         meta.mode(),
@@ -171,18 +177,18 @@ fn numbers(meta: &Metadata) -> String {
     )
 }
 
-fn content(path: &Path) -> io::Result<blake3::Hash> {
+fn hash_content(path: &Path) -> io::Result<blake3::Hash> {
     let mut hasher = blake3::Hasher::new();
     io::copy(&mut fs::File::open(path)?, &mut hasher)?;
     Ok(hasher.finalize())
 }
 
-fn attributes(path: &Path) -> io::Result<String> {
-    let mut names = vec![0; ATTRIBUTE];
+fn describe_xattrs(path: &Path) -> io::Result<String> {
+    let mut names = vec![0; MAX_XATTR_LEN];
     let length = match rustix::fs::llistxattr(path, &mut names) {
         Ok(length) => length,
         Err(rustix::io::Errno::NOTSUP) => 0,
-        Err(why) => return Err(why.into()),
+        Err(err) => return Err(err.into()),
     };
     let mut sorted: Vec<&[u8]> = names[..length]
         .split(|&byte| byte == 0)
@@ -191,7 +197,7 @@ fn attributes(path: &Path) -> io::Result<String> {
     sorted.sort_unstable();
     let mut text = String::new();
     for name in sorted {
-        let mut value = vec![0; ATTRIBUTE];
+        let mut value = vec![0; MAX_XATTR_LEN];
         let length = rustix::fs::lgetxattr(path, name, &mut value)?;
         text += &format!(" {}={}", escaped(name), blake3::hash(&value[..length]));
     }
@@ -202,29 +208,34 @@ fn escaped(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string().replace(' ', "\\x20")
 }
 
-/// The lines of what is replicated: `excluded` holds a module's patterns, of the forms `/name`, `/*end` and `/directory/**`.
-pub fn without(text: &str, excluded: &[String]) -> String {
-    let out = |path: &str| excluded.iter().any(|pattern| matches(pattern, path));
+/// Removes the lines of excluded paths from a listing. The supported pattern forms are `/name`,
+/// `/*suffix` and `/directory/**`.
+pub fn without_excluded(text: &str, excluded: &[String]) -> String {
+    let is_excluded = |path: &str| {
+        excluded
+            .iter()
+            .any(|pattern| matches_pattern(pattern, path))
+    };
     let kept = text
         .lines()
-        .filter(|line| !out(line.split(' ').next().unwrap_or_default()));
+        .filter(|line| !is_excluded(line.split(' ').next().unwrap_or_default()));
     kept.flat_map(|line| [line, "\n"]).collect()
 }
 
-fn matches(pattern: &str, path: &str) -> bool {
+fn matches_pattern(pattern: &str, path: &str) -> bool {
     if let Some(directory) = pattern.strip_suffix("**") {
         return path.len() > directory.len() && path.starts_with(directory);
     }
     match pattern.strip_prefix("/*") {
-        Some(end) => path
+        Some(suffix) => path
             .strip_prefix('/')
-            .is_some_and(|name| !name.contains('/') && name.ends_with(end)),
+            .is_some_and(|name| !name.contains('/') && name.ends_with(suffix)),
         None => path == pattern,
     }
 }
 
-/// The first few paths whose lines differ.
-pub fn differing(a: &str, b: &str, most: usize) -> Vec<String> {
+/// Returns the first `limit` paths whose lines differ.
+pub fn differing_paths(a: &str, b: &str, limit: usize) -> Vec<String> {
     let lines = |text: &str| {
         text.lines()
             .map(str::to_owned)
@@ -237,7 +248,7 @@ pub fn differing(a: &str, b: &str, most: usize) -> Vec<String> {
     names
         .collect::<std::collections::BTreeSet<_>>()
         .into_iter()
-        .take(most)
+        .take(limit)
         .collect()
 }
 
@@ -246,15 +257,15 @@ mod tests {
     use super::*;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
-    fn of(root: &Path) -> String {
+    fn listing_of(root: &Path) -> String {
         let mut out = Vec::new();
         list(root, &mut out).expect("readable");
         String::from_utf8(out).expect("text")
     }
 
-    fn tree() -> tempfile::TempDir {
+    fn sample_tree() -> tempfile::TempDir {
         let tmp = tempfile::tempdir().expect("a directory");
-        fs::create_dir(tmp.path().join("d")).expect("made");
+        fs::create_dir(tmp.path().join("d")).expect("created");
         fs::write(tmp.path().join("d/a b"), "one").expect("written");
         fs::hard_link(tmp.path().join("d/a b"), tmp.path().join("d/c")).expect("linked");
         symlink("a b", tmp.path().join("d/s")).expect("linked");
@@ -262,23 +273,26 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_local_is_left_out() {
+    fn excluded_paths_are_omitted() {
         let text =
             "/a.pid file\n/d/a.pid file\n/tmp dir\n/tmp/x file\n/ibtmp1 file\n/ibtmp10 file\n";
         let excluded = ["/*.pid", "/tmp/**", "/ibtmp1"].map(str::to_owned);
         assert_eq!(
-            without(text, &excluded),
+            without_excluded(text, &excluded),
             "/d/a.pid file\n/tmp dir\n/ibtmp10 file\n"
         );
-        assert_eq!(without(text, &[]), text);
+        assert_eq!(without_excluded(text, &[]), text);
     }
 
     #[test]
-    fn control_every_difference_is_found() {
-        let tmp = tree();
+    fn listing_detects_every_kind_of_change() {
+        let tmp = sample_tree();
         let path = |name: &str| tmp.path().join(name);
-        let before = of(tmp.path());
-        assert_eq!(differing(&before, &of(tmp.path()), 5), Vec::<String>::new());
+        let before = listing_of(tmp.path());
+        assert_eq!(
+            differing_paths(&before, &listing_of(tmp.path()), 5),
+            Vec::<String>::new()
+        );
         assert!(
             before.contains("same-as=") && before.contains("/d/s link a\\x20b"),
             "{before}"
@@ -289,7 +303,7 @@ mod tests {
                 fs::File::options()
                     .write(true)
                     .open(path("d/c"))
-                    .expect("there")
+                    .expect("opened")
                     .set_modified(std::time::UNIX_EPOCH)
                     .expect("set")
             },
@@ -299,8 +313,8 @@ mod tests {
         let mut last = before;
         for change in changes {
             change();
-            let now = of(tmp.path());
-            assert!(!differing(&last, &now, 5).is_empty(), "{now}");
+            let now = listing_of(tmp.path());
+            assert!(!differing_paths(&last, &now, 5).is_empty(), "{now}");
             last = now;
         }
     }

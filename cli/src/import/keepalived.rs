@@ -1,12 +1,13 @@
-//! An instance of `keepalived.conf`: its addresses, what is looked at, and what runs where they are. Keywords are those of keepalived.conf(5).
+//! Imports a VRRP instance from `keepalived.conf`: its addresses, tracked scripts and notify
+//! scripts. The keywords are those of keepalived.conf(5).
 //!
-//! keepalived moves addresses and no data. Who names a directory gets a mirror, which fails over as VRRP did; without one it is a
-//! service of one node.
+//! keepalived moves addresses but no data. With `--directory`, the result is a mirror, which fails
+//! over as the VRRP instance did. Without it, the result is a single-node service.
 
-use super::draft::{Application, Check, Draft, Replicate, VirtualIp, with_prefix, written};
-use super::{Import, Notes, Site, Source, file, refused};
+use super::draft::{Application, Check, Draft, Replicate, VirtualIp, format_duration, with_prefix};
+use super::{Import, ImportContext, Notes, Source, import_error, rendered_file};
 use ::cluster::config::ModuleKind;
-use ::cluster::templates::Rendered;
+use ::cluster::templates::RenderedFile;
 use fsrepl::report::Failure;
 use std::collections::BTreeMap;
 use std::iter::Peekable;
@@ -14,7 +15,8 @@ use std::net::IpAddr;
 use std::str::Chars;
 use std::time::Duration;
 
-/// What is always so here, is found out, or belonged to VRRP alone.
+/// Keywords that need no conversion, because the behaviour is built in, detected automatically, or
+/// specific to VRRP.
 const BUILT_IN: [&str; 34] = [
     "accept",
     "advert_int",
@@ -52,40 +54,39 @@ const BUILT_IN: [&str; 34] = [
     "virtual_router_id",
 ];
 
-/// The module that an instance of `source` describes: the one called `wanted`, or the only one.
+/// Converts an instance of `source` to a module: the one named `instance`, or the only one.
 ///
 /// # Errors
-/// It is no such file, or has several instances.
-pub fn module(
+/// Fails if the file is invalid, or if it has several instances and none is selected.
+pub fn import_module(
     name: &str,
     source: Source,
-    wanted: Option<&str>,
-    site: &Site,
+    instance_name: Option<&str>,
+    site: &ImportContext,
 ) -> Result<Import, Failure> {
     let mut notes = Notes {
         lines: source.lines,
         ..Notes::new(name)
     };
-    let all = read(&source.text).map_err(|(line, why)| {
-        let (file, line) = notes.place(line);
-        refused(format!("{file}:{line}: {why}"), "correct it there")
+    let all = parse(&source.text).map_err(|(line, reason)| {
+        let (file, line) = notes.locate(line);
+        import_error(format!("{file}:{line}: {reason}"), "correct the file")
     })?;
     all.iter()
-        .for_each(|statement| around(&mut notes, statement));
-    let (unit, parts) = choose(name, &all, wanted)?;
+        .for_each(|statement| note_top_level(&mut notes, statement));
+    let (unit, parts) = select_instance(name, &all, instance_name)?;
     let kind = if site.directories.is_empty() {
         ModuleKind::Service
     } else {
         ModuleKind::Mirror
     };
-    let mut draft = Draft::new(kind, site.nodes(kind)?);
+    let mut draft = Draft::new(kind, site.select_nodes(kind)?);
     if kind == ModuleKind::Service {
-        let text = "keepalived moved the address between servers, and this module stays on one. Import it again with `--directory DIR`: then both \
-                    have it, with what is in DIR. An empty directory does";
+        let text = "keepalived moved the address between servers, but this module stays on one. Import it again with `--directory DIR` to create a mirror that fails over with the contents of DIR. An empty directory is enough";
         notes.todo(parts[0].line, unit, text);
     }
     for directory in &site.directories {
-        draft.replicate(Replicate {
+        draft.add_directory(Replicate {
             directory: directory.clone(),
             ..Replicate::default()
         });
@@ -103,20 +104,20 @@ pub fn module(
         site,
         commands: BTreeMap::new(),
     };
-    parts.iter().for_each(|part| reader.part(part));
-    reader.leads(&parts);
-    reader.runs();
-    reader.draft.soften();
+    parts.iter().for_each(|part| reader.read_instance(part));
+    reader.read_preferred_node(&parts);
+    reader.read_application();
+    reader.draft.adapt_failure_actions();
     Ok(Import::new(
         Some(unit.to_owned()),
         &reader.draft,
         reader.files,
-        reader.notes.all,
+        reader.notes.notes,
     ))
 }
 
-/// What stands beside the instances.
-fn around(notes: &mut Notes, statement: &Statement) {
+/// Adds notes for a top-level statement that is not part of an instance.
+fn note_top_level(notes: &mut Notes, statement: &Statement) {
     let (line, keyword) = (statement.line, statement.keyword());
     match keyword {
         "vrrp_script" | "vrrp_instance" | "vrrp_sync_group" => {}
@@ -129,7 +130,7 @@ fn around(notes: &mut Notes, statement: &Statement) {
                 notes.todo(
                     inner.line,
                     "notification_email",
-                    "who is told is in [notify] of cluster.toml",
+                    "configure the recipients in [notify] of cluster.toml",
                 );
             }
             let others = statement
@@ -139,60 +140,62 @@ fn around(notes: &mut Notes, statement: &Statement) {
                 .filter(|word| !word.contains("email") && !word.starts_with("smtp"));
             let others: Vec<&str> = others.collect();
             if !others.is_empty() {
-                notes.say(
+                notes.info(
                     line,
                     keyword,
                     format!(
-                        "settings of keepalived itself, not taken over: {}",
+                        "these settings apply to keepalived itself and were not imported: {}",
                         others.join(", ")
                     ),
                 );
             }
         }
         "virtual_server" | "virtual_server_group" => {
-            let text = "it spreads clients over servers. A module of kind `farm` does that between the servers themselves: docs/farm.md";
+            let text = "it balances clients across servers. A module of kind `farm` does that without a separate load balancer; see docs/farm.md";
             notes.todo(line, keyword, text);
         }
         _ if keyword.starts_with("include") => {
             notes.todo(
                 line,
                 keyword,
-                format!("{} is not here: copy it beside the file, or put what it says into it, and import it again", statement.value()),
+                format!("{} was not found: copy it next to the file, or paste its content into the file, and import again", statement.value()),
             );
         }
         _ if keyword.starts_with(['$', '@']) => {
-            notes.todo(line, keyword, "definitions and conditions are not read: write out what they stand for, and import it again");
+            notes.todo(line, keyword, "definitions and conditions are not supported: expand them manually and import again");
         }
-        _ => notes.todo(line, keyword, UNKNOWN),
+        _ => notes.todo(line, keyword, NOT_IMPORTED),
     }
 }
 
-const UNKNOWN: &str = "nothing was made of it. See what it does, and whether it is missed";
+const NOT_IMPORTED: &str = "it was not imported. Check what it does and whether you need it";
 
-/// An instance, or those of a group: they move together. With the name that the module gets.
-fn choose<'a>(
+/// Selects an instance, or a sync group with its instances, which move together. Also returns the
+/// module's name.
+fn select_instance<'a>(
     file: &str,
     all: &'a [Statement],
-    wanted: Option<&str>,
+    instance_name: Option<&str>,
 ) -> Result<(&'a str, Vec<&'a Statement>), Failure> {
-    let of = |keyword: &'static str| {
+    let with_keyword = |keyword: &'static str| {
         all.iter()
             .filter(move |statement| statement.keyword() == keyword)
     };
     let mut units: Vec<(&str, Vec<&Statement>)> = Vec::new();
-    for group in of("vrrp_sync_group") {
+    for group in with_keyword("vrrp_sync_group") {
         let names = group
             .block
             .iter()
             .filter(|inner| inner.keyword() == "group")
             .flat_map(|inner| &inner.block)
             .flat_map(|line| &line.words);
-        let members =
-            names.filter_map(|name| of("vrrp_instance").find(|instance| instance.value() == name));
+        let members = names.filter_map(|name| {
+            with_keyword("vrrp_instance").find(|instance| instance.value() == name)
+        });
         let parts: Vec<&Statement> = members.chain([group]).collect();
         units.push((group.value(), parts));
     }
-    for instance in of("vrrp_instance") {
+    for instance in with_keyword("vrrp_instance") {
         if !units
             .iter()
             .any(|(_, parts)| parts.iter().any(|part| std::ptr::eq(*part, instance)))
@@ -204,50 +207,50 @@ fn choose<'a>(
     let has = |unit: &(&str, Vec<&Statement>), name| {
         unit.0 == name || unit.1.iter().any(|part| part.value() == name)
     };
-    let at = match (wanted, units.len()) {
+    let index = match (instance_name, units.len()) {
         (_, 0) => {
-            return Err(refused(
+            return Err(import_error(
                 format!("{file} has no vrrp_instance"),
-                "name the keepalived.conf of a server that has virtual addresses",
+                "specify the keepalived.conf of a server that has virtual addresses",
             ));
         }
         (None, 1) => 0,
         (None, _) => {
-            let cure = format!(
-                "each becomes a module of its own: say which with --instance {}",
+            let hint = format!(
+                "each becomes a separate module: select one with --instance {}",
                 names[0]
             );
-            return Err(refused(
+            return Err(import_error(
                 format!("{file} has several instances: {}", names.join(", ")),
-                cure,
+                hint,
             ));
         }
         (Some(name), _) => units
             .iter()
             .position(|unit| has(unit, name))
             .ok_or_else(|| {
-                refused(
+                import_error(
                     format!("{file} has no instance {name}"),
                     format!("it has {}", names.join(", ")),
                 )
             })?,
     };
-    Ok(units.swap_remove(at))
+    Ok(units.swap_remove(index))
 }
 
 struct InstanceReader<'a> {
     notes: Notes,
     draft: Draft,
     scripts: BTreeMap<&'a str, &'a Statement>,
-    files: Vec<Rendered>,
-    site: &'a Site,
-    /// What runs at which change, by its keyword.
+    files: Vec<RenderedFile>,
+    site: &'a ImportContext,
+    /// The notify commands by keyword.
     commands: BTreeMap<&'a str, &'a Statement>,
 }
 
 impl<'a> InstanceReader<'a> {
-    /// An instance, or what its group adds.
-    fn part(&mut self, part: &'a Statement) {
+    /// Reads an instance or a sync group.
+    fn read_instance(&mut self, part: &'a Statement) {
         let interface = part
             .block
             .iter()
@@ -259,8 +262,11 @@ impl<'a> InstanceReader<'a> {
                 "virtual_ipaddress" | "virtual_ipaddress_excluded" => inner
                     .block
                     .iter()
-                    .for_each(|one| self.address(one, interface)),
-                "track_script" => inner.block.iter().for_each(|one| self.script(one)),
+                    .for_each(|one| self.read_address(one, interface)),
+                "track_script" => inner
+                    .block
+                    .iter()
+                    .for_each(|one| self.read_tracked_script(one)),
                 "track_interface" => inner.block.iter().for_each(|one| {
                     let name = one.keyword();
                     let check = Check {
@@ -269,7 +275,7 @@ impl<'a> InstanceReader<'a> {
                         interface: Some(name.into()),
                         ..Check::default()
                     };
-                    self.draft.check(Check {
+                    self.draft.add_check(Check {
                         on_failure: "failover",
                         ..check
                     });
@@ -279,7 +285,7 @@ impl<'a> InstanceReader<'a> {
                         self.notes.todo(
                             line,
                             keyword,
-                            "there are several: only the last one was taken",
+                            "it appears several times: only the last one was imported",
                         );
                     }
                 }
@@ -287,22 +293,22 @@ impl<'a> InstanceReader<'a> {
                     self.notes.todo(
                         line,
                         keyword,
-                        "who wants to know of changes is told by [notify] in cluster.toml",
+                        "configure notifications about state changes in [notify] of cluster.toml",
                     );
                 }
                 "virtual_routes" | "virtual_rules" => {
-                    self.notes.todo(line, keyword, "they do not go with the address here: set them in `start`, and remove them in `stop`");
+                    self.notes.todo(line, keyword, "they do not move with the address: add them in `start` and remove them in `stop`");
                 }
                 "group" if part.keyword() == "vrrp_sync_group" => {}
                 "nopreempt" | "preempt_delay" => {}
                 _ if BUILT_IN.contains(&keyword) => {}
-                _ => self.notes.todo(line, keyword, UNKNOWN),
+                _ => self.notes.todo(line, keyword, NOT_IMPORTED),
             }
         }
     }
 
-    /// `ADDRESS[/PREFIX] [dev INTERFACE] …`
-    fn address(&mut self, one: &Statement, interface: Option<&str>) {
+    /// Reads `ADDRESS[/PREFIX] [dev INTERFACE] …`.
+    fn read_address(&mut self, one: &Statement, interface: Option<&str>) {
         let (text, mask) = one
             .keyword()
             .split_once('/')
@@ -311,13 +317,13 @@ impl<'a> InstanceReader<'a> {
             return self.notes.todo(
                 one.line,
                 one.keyword(),
-                "it is no IP address: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"",
+                "it is not an IP address: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"",
             );
         };
-        let whole = if ip.is_ipv4() { 32 } else { 128 };
+        let host_prefix = if ip.is_ipv4() { 32 } else { 128 };
         let given = mask
             .and_then(|mask| mask.parse().ok())
-            .or_else(|| (self.site.prefix)(ip));
+            .or_else(|| (self.site.prefix_of)(ip));
         let device = one
             .words
             .iter()
@@ -325,18 +331,18 @@ impl<'a> InstanceReader<'a> {
             .nth(1)
             .map(String::as_str);
         self.draft.virtual_ip.push(VirtualIp {
-            // Without a prefix keepalived puts it on alone.
-            address: with_prefix(ip, given.unwrap_or(whole)),
+            // Without a prefix, keepalived adds a host address.
+            address: with_prefix(ip, given.unwrap_or(host_prefix)),
             interface: device.or(interface).map(str::to_owned),
             on_loss: (self.draft.kind == ModuleKind::Mirror).then_some("failover"),
             reset_connections: None,
         });
     }
 
-    /// A `vrrp_script` that the instance looks at.
-    fn script(&mut self, tracked: &Statement) {
+    /// Converts a tracked `vrrp_script` to a check.
+    fn read_tracked_script(&mut self, tracked: &Statement) {
         let name = tracked.keyword();
-        // Instances that move together may look at the same.
+        // Instances of one sync group may track the same script.
         if self.draft.check.iter().any(|check| check.name == name) {
             return;
         }
@@ -344,7 +350,7 @@ impl<'a> InstanceReader<'a> {
             return self.notes.todo(
                 tracked.line,
                 name,
-                "there is no vrrp_script of that name: nothing is looked at",
+                "there is no vrrp_script of that name, so no check was created",
             );
         };
         let get = |keyword: &str| script.block.iter().find(|inner| inner.keyword() == keyword);
@@ -352,16 +358,16 @@ impl<'a> InstanceReader<'a> {
             return self.notes.todo(
                 script.line,
                 name,
-                "it has no `script`: nothing is looked at",
+                "it has no `script`, so no check was created",
             );
         };
-        let weighed = tracked.words.iter().any(|word| word == "weight")
+        let has_weight = tracked.words.iter().any(|word| word == "weight")
             || get("weight").is_some_and(|weight| weight.value() != "0");
-        if weighed {
-            self.notes.say(
+        if has_weight {
+            self.notes.info(
                 tracked.line,
                 name,
-                "it has a weight: here the other node serves when it fails, whatever it weighs",
+                "its weight is ignored: a failure of this check always causes a failover",
             );
         }
         for inner in &script.block {
@@ -377,10 +383,10 @@ impl<'a> InstanceReader<'a> {
             ]
             .contains(&inner.keyword())
             {
-                self.notes.todo(inner.line, inner.keyword(), UNKNOWN);
+                self.notes.todo(inner.line, inner.keyword(), NOT_IMPORTED);
             }
         }
-        let seconds = |keyword| get(keyword).and_then(|inner| seconds(inner.value()));
+        let seconds = |keyword| get(keyword).and_then(|inner| parse_seconds(inner.value()));
         let times = |keyword| {
             get(keyword)
                 .and_then(|inner| inner.value().parse().ok())
@@ -396,18 +402,18 @@ impl<'a> InstanceReader<'a> {
         } else {
             format!("check-line-{}", script.line)
         };
-        self.command(
+        self.add_script(
             &path,
             command,
             command.value(),
             &format!("vrrp_script {name}"),
         );
-        self.draft.check(Check {
+        self.draft.add_check(Check {
             name: name.into(),
             kind: "script",
             script: Some(path),
-            interval: Some(written(interval)),
-            timeout: Some(written(timeout)),
+            interval: Some(format_duration(interval)),
+            timeout: Some(format_duration(timeout)),
             rise: times("rise"),
             fall: Some(times("fall").unwrap_or(1)),
             on_failure: "failover",
@@ -415,37 +421,37 @@ impl<'a> InstanceReader<'a> {
         });
     }
 
-    /// A script that runs what keepalived ran.
-    fn command(&mut self, path: &str, statement: &Statement, command: &str, what: &str) {
+    /// Creates a script at `path` that runs keepalived's command.
+    fn add_script(&mut self, path: &str, statement: &Statement, command: &str, origin: &str) {
         let program = command.split_whitespace().next().unwrap_or_default();
         if command.contains('$') {
             self.notes.todo(
                 statement.line,
-                what,
-                format!("`{path}` has a `$` in it: what that stood for in keepalived.conf is to be written out"),
+                origin,
+                format!("`{path}` contains a `$`: replace it with its value from keepalived.conf"),
             );
         }
-        if program.starts_with('/') && !(self.site.is_there)(program) {
+        if program.starts_with('/') && !(self.site.file_exists)(program) {
             self.notes.todo(
                 statement.line,
-                what,
-                format!("{program} is not on this machine: bring it, or change `{path}`"),
+                origin,
+                format!("{program} does not exist on this machine: install it, or change `{path}`"),
             );
         } else if program.contains("/keepalived/") {
             let text = format!(
-                "{program} is needed on both nodes, and may go with keepalived: move it into this folder, and change `{path}`"
+                "{program} is needed on both nodes and may be removed with keepalived: move it into the module's directory, and change `{path}`"
             );
-            self.notes.todo(statement.line, what, text);
+            self.notes.todo(statement.line, origin, text);
         }
-        self.files.push(file(
+        self.files.push(rendered_file(
             path,
-            format!("#!/bin/sh\n# {what} of keepalived.conf\n{command}\n"),
+            format!("#!/bin/sh\n# {origin} of keepalived.conf\n{command}\n"),
             true,
         ));
     }
 
-    /// Who leads: one file knows its own server only.
-    fn leads(&mut self, parts: &[&Statement]) {
+    /// Infers the preferred node. One file describes only its own server.
+    fn read_preferred_node(&mut self, parts: &[&Statement]) {
         let values = |keyword: &'static str| {
             parts
                 .iter()
@@ -459,26 +465,26 @@ impl<'a> InstanceReader<'a> {
         if values("nopreempt").next().is_some() || self.draft.kind != ModuleKind::Mirror {
             return;
         }
-        let (here, there) = if self.site.here.as_ref() == Some(other) {
+        let (local, remote) = if self.site.local_node.as_ref() == Some(other) {
             (other, one)
         } else {
             (one, other)
         };
         let preferred = if state.value() == "MASTER" {
-            here.clone()
+            local.clone()
         } else {
-            there.clone()
+            remote.clone()
         };
         let text = format!(
-            "preferred_node is {preferred}, since this is the file of {here} and says {}: see whether that is so",
+            "preferred_node is {preferred}, because this is the file of {local} and its state is {}: check that this is correct",
             state.value()
         );
-        self.notes.say(state.line, "state", text);
+        self.notes.info(state.line, "state", text);
         (self.draft.preferred_node, self.draft.failback) = (Some(preferred), Some(true));
     }
 
-    /// What ran where the address was is the application.
-    fn runs(&mut self) {
+    /// Converts the notify scripts to the application's start and stop scripts.
+    fn read_application(&mut self) {
         let command = |keyword| self.commands.get(keyword).copied();
         let (master, backup) = (command("notify_master"), command("notify_backup"));
         let others: Vec<&Statement> = ["notify_fault", "notify_stop"]
@@ -496,26 +502,26 @@ impl<'a> InstanceReader<'a> {
             self.notes.todo(
                 other.line,
                 other.keyword(),
-                "only one script stops here: put what this one did into `stop`",
+                "a module has only one stop script: move this script's actions into `stop`",
             );
         }
         for (path, statement) in [("start", master), ("stop", stop)] {
             match statement {
                 Some(statement) => {
                     if statement.words.len() > 2 {
-                        self.notes.say(
+                        self.notes.info(
                             statement.line,
                             statement.keyword(),
-                            "it ran as another user: here scripts run as root",
+                            "it ran as another user, but module scripts run as root",
                         );
                     }
-                    self.command(path, statement, statement.value(), statement.keyword());
+                    self.add_script(path, statement, statement.value(), statement.keyword());
                 }
                 None => {
-                    self.notes.todo(0, path, format!("keepalived ran nothing for it: write into `{path}` what the other one needs"));
-                    self.files.push(file(
+                    self.notes.todo(0, path, format!("keepalived had no script for this: add the counterpart of the other script to `{path}`"));
+                    self.files.push(rendered_file(
                         path,
-                        "#!/bin/sh\n# keepalived ran nothing here.\n",
+                        "#!/bin/sh\n# keepalived had no script for this.\n",
                         true,
                     ));
                 }
@@ -529,20 +535,20 @@ impl<'a> InstanceReader<'a> {
     }
 }
 
-/// Seconds with fractions, as keepalived has them.
-fn seconds(text: &str) -> Option<Duration> {
+/// Parses a duration in seconds, which keepalived allows to be fractional.
+fn parse_seconds(text: &str) -> Option<Duration> {
     text.parse()
         .ok()
         .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
         .filter(|time| time.as_millis() > 0 && time.as_secs() < 1 << 24)
 }
 
-// The syntax of `keepalived.conf`: words, and blocks in braces.
+// The parser of `keepalived.conf`, which consists of words and blocks in braces.
 
-/// Blocks within each other: real ones have three.
-const DEPTH: usize = 16;
+/// The maximum nesting depth of blocks. Real files have three levels.
+const MAX_DEPTH: usize = 16;
 
-/// A keyword with what follows it.
+/// A keyword with its arguments and block.
 #[derive(Debug, Default)]
 struct Statement {
     line: u32,
@@ -555,7 +561,7 @@ impl Statement {
         self.words.first().map_or("", String::as_str)
     }
 
-    /// The word behind the keyword.
+    /// Returns the first argument, or an empty string.
     fn value(&self) -> &str {
         self.words.get(1).map_or("", String::as_str)
     }
@@ -568,21 +574,24 @@ enum Token {
     Close,
 }
 
-/// What a file says.
+/// Parses a file into statements.
 ///
 /// # Errors
-/// The line, and what is wrong in it.
-fn read(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
-    // The statements of the blocks that are open; each was opened by the last one of those before it.
+/// Returns the line number and a description of the first syntax error.
+fn parse(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
+    // A stack with the statements of each open block. Each block belongs to the last statement of
+    // the block below it.
     let mut open: Vec<Vec<Statement>> = vec![Vec::new()];
     for (content, line) in text.lines().zip(1..) {
         let mut begun = false;
-        for token in tokens(content).ok_or((line, "a quotation mark is not closed"))? {
-            let within = open.last_mut().expect("the file itself is never closed");
+        for token in tokenize(content).ok_or((line, "unterminated quotation mark"))? {
+            let within = open.last_mut().expect("the top level is never popped");
             match token {
-                Token::Word(word) if begun => {
-                    within.last_mut().expect("it has begun").words.push(word)
-                }
+                Token::Word(word) if begun => within
+                    .last_mut()
+                    .expect("a statement has been started")
+                    .words
+                    .push(word),
                 Token::Word(word) => {
                     within.push(Statement {
                         line,
@@ -592,17 +601,17 @@ fn read(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
                     begun = true;
                 }
                 Token::Open if within.is_empty() => return Err((line, "a block without a name")),
-                Token::Open if open.len() > DEPTH => {
-                    return Err((line, "too many blocks within each other"));
+                Token::Open if open.len() > MAX_DEPTH => {
+                    return Err((line, "blocks are nested too deeply"));
                 }
                 Token::Open => {
                     open.push(Vec::new());
                     begun = false;
                 }
                 Token::Close => {
-                    let block = open.pop().expect("the file itself is never closed");
+                    let block = open.pop().expect("the top level is never popped");
                     let opener = open.last_mut().and_then(|within| within.last_mut());
-                    opener.ok_or((line, "a brace closes nothing"))?.block = block;
+                    opener.ok_or((line, "unmatched closing brace"))?.block = block;
                     begun = false;
                 }
             }
@@ -615,45 +624,42 @@ fn read(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
     }
 }
 
-/// None: a quotation mark is open at the end of the line.
-fn tokens(line: &str) -> Option<Vec<Token>> {
+/// Splits a line into tokens. Returns `None` if a quotation mark is unterminated.
+fn tokenize(line: &str) -> Option<Vec<Token>> {
     let mut tokens = Vec::new();
-    let mut signs = line.chars().peekable();
-    while let Some(&sign) = signs.peek() {
-        match sign {
+    let mut chars = line.chars().peekable();
+    while let Some(&ch) = chars.peek() {
+        match ch {
             '#' | '!' => break,
             '{' | '}' => {
-                signs.next();
-                tokens.push(if sign == '{' {
-                    Token::Open
-                } else {
-                    Token::Close
-                });
+                chars.next();
+                tokens.push(if ch == '{' { Token::Open } else { Token::Close });
             }
-            _ if sign.is_whitespace() => drop(signs.next()),
-            _ => tokens.push(Token::Word(word(&mut signs)?)),
+            _ if ch.is_whitespace() => drop(chars.next()),
+            _ => tokens.push(Token::Word(read_word(&mut chars)?)),
         }
     }
     Some(tokens)
 }
 
-/// Up to the next blank or brace; in quotation marks they are text, and so are they in `${NAME}`.
-fn word(signs: &mut Peekable<Chars<'_>>) -> Option<String> {
+/// Reads a word up to the next space or brace. Inside quotation marks and `${NAME}`, these are
+/// ordinary characters.
+fn read_word(chars: &mut Peekable<Chars<'_>>) -> Option<String> {
     let mut word = String::new();
-    while let Some(&sign) = signs.peek() {
-        match sign {
+    while let Some(&ch) = chars.peek() {
+        match ch {
             '"' | '\'' => {
-                signs.next();
+                chars.next();
                 loop {
-                    match signs.next()? {
-                        '\\' if signs.peek() == Some(&sign) => word.extend(signs.next()),
-                        end if end == sign => break,
+                    match chars.next()? {
+                        '\\' if chars.peek() == Some(&ch) => word.extend(chars.next()),
+                        end if end == ch => break,
                         other => word.push(other),
                     }
                 }
             }
             '{' if word.ends_with('$') => {
-                for inner in signs.by_ref() {
+                for inner in chars.by_ref() {
                     word.push(inner);
                     if inner == '}' {
                         break;
@@ -661,10 +667,10 @@ fn word(signs: &mut Peekable<Chars<'_>>) -> Option<String> {
                 }
             }
             '{' | '}' | '#' | '!' => break,
-            _ if sign.is_whitespace() => break,
+            _ if ch.is_whitespace() => break,
             _ => {
-                signs.next();
-                word.push(sign);
+                chars.next();
+                word.push(ch);
             }
         }
     }

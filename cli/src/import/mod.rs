@@ -1,31 +1,33 @@
-//! From another product's configuration to a module: what `understudy import` writes, and a note for each thing that a human has to look at.
+//! Converts another product's configuration to a module for `understudy import`, with a note for
+//! everything that the operator must review.
 //!
-//! Pure: `commands/import.rs` reads and writes. Nothing is passed over in silence: what an importer does not know becomes a note.
+//! This module does no I/O, which is left to `commands/import.rs`. Nothing is dropped silently,
+//! because every element that an importer does not recognise becomes a note.
 
 mod draft;
 pub mod keepalived;
 pub mod safekit;
 
 use cluster::config::ModuleKind;
-use cluster::templates::Rendered;
+use cluster::templates::RenderedFile;
 use draft::Draft;
 use fsrepl::report::{Failure, FailureKind};
 use serde::Serialize;
 use std::fmt;
 use std::net::IpAddr;
 
-/// Something that did not come over as it was.
+/// A note about something that could not be imported unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Note {
-    /// Somebody has to do something before the module does all that the old one did.
+    /// True if the operator must act before the module is equivalent to the original.
     pub todo: bool,
-    /// The file it is about.
+    /// The source file that the note refers to.
     pub file: String,
-    /// From 1; 0: the file as a whole.
+    /// The line number, starting at 1, or 0 for the whole file.
     pub line: u32,
-    /// The element or keyword.
+    /// The element or keyword that the note refers to.
     pub about: String,
-    /// What that means here.
+    /// The explanation of how it is handled in understudy.
     pub text: String,
 }
 
@@ -38,30 +40,30 @@ impl fmt::Display for Note {
             about,
             text,
         } = self;
-        let mark = if *todo { "to do: " } else { "" };
+        let label = if *todo { "to do: " } else { "" };
         let line = if *line > 0 {
             format!("{line}:")
         } else {
             String::new()
         };
-        write!(f, "{mark}{file}:{line} {about}: {text}")
+        write!(f, "{label}{file}:{line} {about}: {text}")
     }
 }
 
-/// A file with those that it includes, read as one.
+/// The text of a file with its includes expanded.
 #[derive(Debug, Default)]
 pub struct Source {
     pub text: String,
-    /// File and line of each line.
+    /// The original file and line number of each line.
     pub lines: Vec<(String, u32)>,
 }
 
-/// Notes about one file, or about one that includes others.
+/// Collects the notes about one file and its includes.
 #[derive(Debug)]
 pub struct Notes {
     file: String,
     lines: Vec<(String, u32)>,
-    all: Vec<Note>,
+    notes: Vec<Note>,
 }
 
 impl Notes {
@@ -69,23 +71,23 @@ impl Notes {
         Notes {
             file: file.to_owned(),
             lines: Vec::new(),
-            all: Vec::new(),
+            notes: Vec::new(),
         }
     }
 
-    /// For somebody to do.
+    /// Adds a note that requires action.
     fn todo(&mut self, line: u32, about: impl Into<String>, text: impl Into<String>) {
         self.add(true, line, about.into(), text.into());
     }
 
-    /// For somebody to know.
-    fn say(&mut self, line: u32, about: impl Into<String>, text: impl Into<String>) {
+    /// Adds an informational note.
+    fn info(&mut self, line: u32, about: impl Into<String>, text: impl Into<String>) {
         self.add(false, line, about.into(), text.into());
     }
 
     fn add(&mut self, todo: bool, line: u32, about: String, text: String) {
-        let (file, line) = self.place(line);
-        self.all.push(Note {
+        let (file, line) = self.locate(line);
+        self.notes.push(Note {
             todo,
             file,
             line,
@@ -94,61 +96,66 @@ impl Notes {
         });
     }
 
-    /// The file that has this line, and where.
-    fn place(&self, line: u32) -> (String, u32) {
-        let at = line
+    /// Maps a line of the expanded text to its original file and line.
+    fn locate(&self, line: u32) -> (String, u32) {
+        let location = line
             .checked_sub(1)
-            .and_then(|at| self.lines.get(at as usize));
-        at.cloned().unwrap_or_else(|| (self.file.clone(), line))
+            .and_then(|location| self.lines.get(location as usize));
+        location
+            .cloned()
+            .unwrap_or_else(|| (self.file.clone(), line))
     }
 }
 
-/// What is known of the cluster and of this machine.
+/// The information about the cluster and this machine that an import needs.
 #[derive(Clone, Debug)]
-pub struct Site {
-    /// The nodes to choose from; none: there is no cluster yet.
+pub struct ImportContext {
+    /// The nodes to choose from. It is empty if there is no cluster yet.
     pub nodes: Vec<String>,
-    /// The one that this machine is.
-    pub here: Option<String>,
-    /// Length of the prefix of the network that an address is in, if this machine is in it.
-    pub prefix: fn(IpAddr) -> Option<u8>,
-    /// Whether this machine has a file of that name.
-    pub is_there: fn(&str) -> bool,
-    /// Directories that the user names.
+    /// The node name of this machine, if it has one.
+    pub local_node: Option<String>,
+    /// Returns the prefix length of the local network that contains the address, if there is one.
+    pub prefix_of: fn(IpAddr) -> Option<u8>,
+    /// Returns true if the file exists on this machine.
+    pub file_exists: fn(&str) -> bool,
+    /// The directories that the user specified.
     pub directories: Vec<String>,
 }
 
-impl Site {
-    /// Where a module of this kind runs.
-    fn nodes(&self, kind: ModuleKind) -> Result<Vec<String>, Failure> {
+impl ImportContext {
+    /// Selects the nodes for a module of this kind.
+    fn select_nodes(&self, kind: ModuleKind) -> Result<Vec<String>, Failure> {
         let all = self.nodes.join(", ");
         match (kind, self.nodes.as_slice()) {
             (ModuleKind::Service, nodes) => {
-                let node = self.here.iter().chain(nodes).next();
+                let node = self.local_node.iter().chain(nodes).next();
                 Ok(vec![node.cloned().unwrap_or_else(|| "node1".into())])
             }
             (_, []) => Ok(vec!["node1".into(), "node2".into()]),
-            (_, [_]) => Err(refused(
-                "it runs on two nodes, and there is one",
-                "let the other machine join first: `understudy invite`",
+            (_, [_]) => Err(import_error(
+                "the module needs two nodes, but the cluster has only one",
+                "add the other machine first: `understudy invite`",
             )),
-            (ModuleKind::Mirror, [_, _, _, ..]) => Err(refused(
-                format!("it runs on two nodes, and there are more: {all}"),
-                format!("name them: --nodes {},{}", self.nodes[0], self.nodes[1]),
+            (ModuleKind::Mirror, [_, _, _, ..]) => Err(import_error(
+                format!("the module needs two nodes, but the cluster has more: {all}"),
+                format!(
+                    "select two of them: --nodes {},{}",
+                    self.nodes[0], self.nodes[1]
+                ),
             )),
             (_, nodes) => Ok(nodes.to_vec()),
         }
     }
 }
 
-/// A module's folder, and what is to be said of it.
+/// The result of an import: the module's files and the notes.
 #[derive(Debug)]
 pub struct Import {
     pub kind: ModuleKind,
-    /// The name that it had.
+    /// The name in the original configuration, if it had one.
     pub name: Option<String>,
-    pub files: Vec<Rendered>,
-    /// What is to be done comes first.
+    pub files: Vec<RenderedFile>,
+    /// The notes, with those that require action first.
     pub notes: Vec<Note>,
 }
 
@@ -156,12 +163,12 @@ impl Import {
     fn new(
         name: Option<String>,
         draft: &Draft,
-        mut files: Vec<Rendered>,
+        mut files: Vec<RenderedFile>,
         mut notes: Vec<Note>,
     ) -> Import {
         notes.sort_by_key(|note| !note.todo);
-        files.insert(0, file("module.toml", draft.text(), false));
-        files.push(file("README.md", readme(&notes), false));
+        files.insert(0, rendered_file("module.toml", draft.to_toml(), false));
+        files.push(rendered_file("README.md", render_readme(&notes), false));
         Import {
             kind: draft.kind,
             name,
@@ -171,30 +178,36 @@ impl Import {
     }
 }
 
-/// The notes, to be kept beside the module until they are dealt with.
-fn readme(notes: &[Note]) -> String {
+/// Renders the notes as a README, which stays with the module until they are resolved.
+fn render_readme(notes: &[Note]) -> String {
     let mut text =
-        "# What `understudy import` said of this module\nRemove what is done.\n".to_owned();
+        "# Notes from `understudy import`\nRemove each item when it is resolved.\n".to_owned();
     for note in notes {
         text += &format!("- {}\n", crate::one_line(&note.to_string()));
     }
     text
 }
 
-fn file(path: &str, text: impl Into<String>, executable: bool) -> Rendered {
-    Rendered {
+fn rendered_file(path: &str, text: impl Into<String>, executable: bool) -> RenderedFile {
+    RenderedFile {
         path: path.into(),
         bytes: text.into().into_bytes(),
         executable,
     }
 }
 
-fn refused(why: impl Into<String>, cure: impl Into<String>) -> Failure {
-    Failure::new(FailureKind::Usage, "cannot import it", why, cure)
+fn import_error(reason: impl Into<String>, hint: impl Into<String>) -> Failure {
+    Failure::new(
+        FailureKind::Usage,
+        "cannot import the configuration",
+        reason,
+        hint,
+    )
 }
 
-/// The text of a file that another product reads. What is no UTF-8 is from the time before it, in names and remarks: Latin-1.
-pub fn text(bytes: Vec<u8>) -> String {
+/// Decodes another product's file and removes a byte order mark. Invalid UTF-8 is assumed to be
+/// Latin-1, as found in the names and comments of old files.
+pub fn decode_text(bytes: Vec<u8>) -> String {
     let text = String::from_utf8(bytes).unwrap_or_else(|error| {
         error
             .as_bytes()

@@ -1,25 +1,25 @@
-//! A cluster in lines: what `status` shows of it, a line for each event and for what changed between two looks, and the one line for a
-//! monitoring system.
+//! Renders the cluster status as text: the `status` overview, event lines, changes between two
+//! polls, and the monitoring plugin line.
 
-use super::{age_words, bytes, progress};
-use crate::engine::api::KeptTree;
-use crate::model::{ClusterStatus, ModuleStatus, OnNode};
-use crate::output::{data_word, one_line, state_word};
+use super::{format_age, format_bytes, resync_progress};
+use crate::engine::api::ConflictCopyInfo;
+use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
+use crate::output::{data_state_name, one_line, state_name};
 use cluster::failover::Readiness;
-use cluster::module::events::{Entry, Kind};
-use cluster::verdict::snapshot::CRASH_CONSISTENT;
-use cluster::verdict::{self, Level, Verdict, judge};
-use fsrepl::kept::consistent::Shown;
+use cluster::health::snapshot::CRASH_CONSISTENT;
+use cluster::health::{self, HealthSummary, Level, evaluate};
+use cluster::module::events::{Entry, EventKind};
+use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use std::time::SystemTime;
 
-/// Columns of a module's nodes.
-const HEADS: [&str; 6] = ["NODE", "STATE", "DATA", "READY", "SINCE", "WHY"];
+/// The column headers of a module's node table.
+const HEADERS: [&str; 6] = ["NODE", "STATE", "DATA", "READY", "SINCE", "REASON"];
 
-/// All modules, what is wrong with the cluster at the end. `colours`: with terminal colours.
+/// Renders all modules, followed by the findings. `colours` enables terminal colours.
 pub fn cluster(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
-    let quorum = match status.quorum.words.as_str() {
+    let quorum = match status.quorum.description.as_str() {
         "" | "nobody" => "no quorum".to_owned(),
-        words => format!("quorum: {words}"),
+        description => format!("quorum: {description}"),
     };
     let mut text = one_line(&format!(
         "cluster {}, seen from {}; {} nodes, {quorum}",
@@ -28,40 +28,46 @@ pub fn cluster(status: &ClusterStatus, now: SystemTime, colours: bool) -> String
         status.nodes.len()
     )) + "\n";
     if status.modules.is_empty() {
-        text += "\nno modules: make one with `understudy module create`, then `understudy config push`\n";
+        text += "\nno modules: create one with `understudy module create`, then run `understudy config push`\n";
     }
     for module in &status.modules {
         text += "\n";
-        text += &block(module, &verdict(status, module, now), now, colours);
+        text += &module_block(module, &health_summary(status, module, now), now, colours);
     }
-    let look = status
-        .to_look_at
+    let findings = status
+        .findings
         .clone()
-        .unwrap_or_else(|| verdict::findings(status));
-    if !look.is_empty() {
-        text += "\nto look at:\n";
-        look.iter()
+        .unwrap_or_else(|| health::findings(status));
+    if !findings.is_empty() {
+        text += "\nneeds attention:\n";
+        findings
+            .iter()
             .for_each(|finding| text += &(one_line(&format!("  {}", finding.text)) + "\n"));
     }
     text
 }
 
-/// The daemon's, or, of an older one, what it would have said.
-pub fn verdict(status: &ClusterStatus, module: &ModuleStatus, now: SystemTime) -> Verdict {
+/// Returns the daemon's health summary, or computes it locally if the daemon is too old to send
+/// one.
+pub fn health_summary(
+    status: &ClusterStatus,
+    module: &ModuleStatus,
+    now: SystemTime,
+) -> HealthSummary {
     module
         .verdict
         .clone()
-        .unwrap_or_else(|| judge(module, &status.quorum, now))
+        .unwrap_or_else(|| evaluate(module, &status.quorum, now))
 }
 
-/// What happened, what is lost, what to do: a line each.
-pub fn told(verdict: &Verdict) -> Vec<String> {
-    let todo = if verdict.todo.is_empty() {
+/// Renders a health summary as up to three lines: the situation, any data loss, and the next step.
+pub fn summary_lines(health: &HealthSummary) -> Vec<String> {
+    let next_step = if health.next_step.is_empty() {
         String::new()
     } else {
-        format!("-> {}", verdict.todo)
+        format!("-> {}", health.next_step)
     };
-    let lines = [verdict.what.clone(), verdict.lost.clone(), todo];
+    let lines = [health.situation.clone(), health.lost.clone(), next_step];
     lines
         .into_iter()
         .filter(|line| !line.is_empty())
@@ -69,15 +75,20 @@ pub fn told(verdict: &Verdict) -> Vec<String> {
         .collect()
 }
 
-fn block(module: &ModuleStatus, verdict: &Verdict, now: SystemTime, colours: bool) -> String {
+fn module_block(
+    module: &ModuleStatus,
+    health: &HealthSummary,
+    now: SystemTime,
+    colours: bool,
+) -> String {
     let head = one_line(&format!(
         "{}  {}  {} [{}]",
         module.name,
         module.kind,
-        verdict.level.word(),
-        verdict.code
+        health.level.as_str(),
+        health.code
     ));
-    let colour = match verdict.level {
+    let colour = match health.level {
         Level::Ok => "1",
         Level::Warning => "1;33",
         Level::Critical => "1;31",
@@ -87,10 +98,10 @@ fn block(module: &ModuleStatus, verdict: &Verdict, now: SystemTime, colours: boo
     } else {
         head
     }];
-    lines.extend(told(verdict));
+    lines.extend(summary_lines(health));
     lines.push(String::new());
     lines.extend(table(module, now, colours));
-    lines.extend(more(module).iter().map(|line| one_line(line)));
+    lines.extend(detail_lines(module).iter().map(|line| one_line(line)));
     lines.join("\n") + "\n"
 }
 
@@ -98,7 +109,7 @@ fn table(module: &ModuleStatus, now: SystemTime, colours: bool) -> Vec<String> {
     let rows: Vec<[String; 6]> = module.nodes.iter().map(|on| row(on, now)).collect();
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
-        cells.chain([HEADS[column].len()]).max().unwrap_or(0)
+        cells.chain([HEADERS[column].len()]).max().unwrap_or(0)
     };
     let widths: [usize; 6] = std::array::from_fn(width);
     let line = |cells: [&str; 6], colour: Option<&str>| {
@@ -116,7 +127,7 @@ fn table(module: &ModuleStatus, now: SystemTime, colours: bool) -> Vec<String> {
         }
         line.trim_end().to_owned()
     };
-    let mut lines = vec![line(HEADS, None)];
+    let mut lines = vec![line(HEADERS, None)];
     for (row, on) in rows.iter().zip(&module.nodes) {
         let cells: [&str; 6] = std::array::from_fn(|column| row[column].as_str());
         lines.push(line(cells, colours.then(|| colour(on))));
@@ -124,7 +135,7 @@ fn table(module: &ModuleStatus, now: SystemTime, colours: bool) -> Vec<String> {
     lines
 }
 
-fn row(on: &OnNode, now: SystemTime) -> [String; 6] {
+fn row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
     let ready = match on.readiness {
         Readiness::Ready => "yes",
         Readiness::Transient => "soon",
@@ -144,12 +155,21 @@ fn row(on: &OnNode, now: SystemTime) -> [String; 6] {
         .clone()
         .filter(|data| !data.is_empty())
         .unwrap_or_else(|| "-".into());
-    let why = format!("{} [{}]", on.reason, on.reason_code);
-    [on.node.clone(), state, data, ready.to_owned(), since, why].map(|cell| one_line(&cell))
+    let reason = format!("{} [{}]", on.reason, on.reason_code);
+    [
+        on.node.clone(),
+        state,
+        data,
+        ready.to_owned(),
+        since,
+        reason,
+    ]
+    .map(|cell| one_line(&cell))
 }
 
-/// Green, yellow, red, or none for what an operator stopped.
-fn colour(on: &OnNode) -> &'static str {
+/// Returns the ANSI colour of a node's state: green, yellow, red, or none if an operator stopped
+/// it.
+fn colour(on: &ModuleOnNode) -> &'static str {
     match on.readiness {
         _ if !on.reachable => "31",
         Readiness::Ready if on.state == "ALONE" => "33",
@@ -164,34 +184,34 @@ fn age(since: &str, now: SystemTime) -> String {
     let age = humantime::parse_rfc3339(since)
         .ok()
         .map(|since| now.duration_since(since).unwrap_or_default());
-    age.map_or_else(|| since.to_owned(), |age| age_words(age.as_secs()))
+    age.map_or_else(|| since.to_owned(), |age| format_age(age.as_secs()))
 }
 
-/// Below the table.
-fn more(module: &ModuleStatus) -> Vec<String> {
+/// Renders the detail lines below the node table.
+fn detail_lines(module: &ModuleStatus) -> Vec<String> {
     let mut lines = Vec::new();
-    for one in &module.directory_states {
+    for directory in &module.directory_states {
         lines.push(format!(
             "  directory {}: {} {}, {}",
-            one.name,
-            state_word(one.state),
-            data_word(one.data),
-            one.reason
+            directory.name,
+            state_name(directory.state),
+            data_state_name(directory.data),
+            directory.reason
         ));
     }
     lines.extend(
         module
             .resync
             .as_ref()
-            .map(|resync| format!("  resync    {}", progress(resync))),
+            .map(|resync| format!("  resync    {}", resync_progress(resync))),
     );
     if let Some(lag) = module
         .lag
         .or_else(|| module.nodes.iter().find_map(|on| on.congestion))
     {
         lines.push(format!(
-            "  lag       {} on their way, for up to {:.1} s",
-            bytes(lag.bytes),
+            "  lag       {} in flight, for up to {:.1} s",
+            format_bytes(lag.bytes),
             lag.seconds
         ));
     }
@@ -202,29 +222,29 @@ fn more(module: &ModuleStatus) -> Vec<String> {
             .as_deref()
             .map(|name| format!(" ({name})"))
             .unwrap_or_default();
-        let place = address
+        let location = address
             .node
             .as_deref()
-            .map_or_else(|| "nowhere".into(), |node| format!("on {node}"));
+            .map_or_else(|| "unassigned".into(), |node| format!("on {node}"));
         lines.push(format!(
-            "  address   {}{interface} {place}",
+            "  address   {}{interface} {location}",
             address.address
         ));
     }
     if !module.checks.is_empty() {
-        let words: Vec<String> = module.checks.iter().map(check).collect();
-        lines.push(format!("  checks    {}", words.join(", ")));
+        let parts: Vec<String> = module.checks.iter().map(format_check).collect();
+        lines.push(format!("  checks    {}", parts.join(", ")));
     }
-    lines.extend(module.kept.iter().map(kept));
+    lines.extend(module.kept.iter().map(format_conflict_copy));
     let snapshots = [&module.consistent, &module.peer_consistent];
-    lines.extend(snapshots.into_iter().flatten().map(consistent));
+    lines.extend(snapshots.into_iter().flatten().map(format_snapshot));
     if module.crash_consistent {
         lines.push(format!(
             "  data      on {}: {CRASH_CONSISTENT}",
             module.node
         ));
     }
-    lines.extend(farm(module));
+    lines.extend(format_farm(module));
     lines
 }
 
@@ -248,52 +268,52 @@ fn transports(module: &ModuleStatus) -> Option<String> {
     Some(format!("  transport {text}"))
 }
 
-fn check(check: &crate::model::CheckStatus) -> String {
-    let place = check
+fn format_check(check: &crate::model::CheckStatus) -> String {
+    let location = check
         .node
         .as_ref()
         .map(|node| format!(" on {node}"))
         .unwrap_or_default();
     match check.ok {
-        Some(true) => format!("{} passes{place}", check.name),
+        Some(true) => format!("{} passes{location}", check.name),
         Some(false) => format!(
-            "{} FAILS{place} ({})",
+            "{} FAILS{location} ({})",
             check.name,
             check.output.as_deref().unwrap_or("no output")
         ),
-        None => format!("{} has not run{place}", check.name),
+        None => format!("{} has not run{location}", check.name),
     }
 }
 
-fn kept(tree: &KeptTree) -> String {
-    let node = tree
+fn format_conflict_copy(copy: &ConflictCopyInfo) -> String {
+    let node = copy
         .node
         .as_ref()
         .map(|node| format!(" on {node}"))
         .unwrap_or_default();
     format!(
-        "  kept      {} of {}, {}{node}: {}",
-        tree.id,
-        tree.time,
-        bytes(tree.bytes),
-        tree.path.display()
+        "  kept      conflict copy {} from {}, {}{node}: {}",
+        copy.id,
+        copy.time,
+        format_bytes(copy.bytes),
+        copy.path.display()
     )
 }
 
-/// The state from before a resync that runs here or was cut off.
-fn consistent(state: &Shown) -> String {
+/// Renders the pre-resync snapshot of a running or interrupted resync.
+fn format_snapshot(state: &SnapshotStatus) -> String {
     format!("  snapshot  {}", super::snapshot_summary(state))
 }
 
-/// The share of each server.
-fn farm(module: &ModuleStatus) -> Option<String> {
+/// Renders each farm server's share of the clients.
+fn format_farm(module: &ModuleStatus) -> Option<String> {
     let servers = &module.farm.as_ref()?.map.as_ref()?.servers;
-    let words = servers.iter().map(|server| {
+    let parts = servers.iter().map(|server| {
         let drained = if server.drained { " (drained)" } else { "" };
         let serves = if server.serving {
-            "serves"
+            "is serving"
         } else {
-            "does not serve"
+            "is not serving"
         };
         format!(
             "{} {serves} {:.0} %{drained}",
@@ -303,11 +323,11 @@ fn farm(module: &ModuleStatus) -> Option<String> {
     });
     Some(format!(
         "  servers   {}",
-        words.collect::<Vec<_>>().join(", ")
+        parts.collect::<Vec<_>>().join(", ")
     ))
 }
 
-/// For who follows an order: where, and what.
+/// Renders an event as a progress line of a running command.
 pub fn step(entry: &Entry) -> String {
     let state = if entry.state.is_empty() {
         String::new()
@@ -320,43 +340,43 @@ pub fn step(entry: &Entry) -> String {
     ))
 }
 
-/// For who reads the log.
-pub fn logged(entry: &Entry) -> String {
-    if entry.kind == Kind::Output {
+/// Renders an event as a line of `understudy log`.
+pub fn log_line(entry: &Entry) -> String {
+    if entry.kind == EventKind::Output {
         return one_line(&format!(
             "{}  {}  | {}",
             entry.time, entry.node, entry.reason
         ));
     }
     let state = if entry.state.is_empty() {
-        kind(entry.kind)
+        kind_label(entry.kind)
     } else {
         &entry.state
     };
-    let follows = if entry.consequence.is_empty() {
+    let consequence = if entry.consequence.is_empty() {
         String::new()
     } else {
         format!(" -> {}", entry.consequence)
     };
     one_line(&format!(
-        "{}  {}  {state:<6}  {} [{}]{follows}",
+        "{}  {}  {state:<6}  {} [{}]{consequence}",
         entry.time, entry.node, entry.reason, entry.reason_code
     ))
 }
 
-fn kind(kind: Kind) -> &'static str {
+fn kind_label(kind: EventKind) -> &'static str {
     match kind {
-        Kind::State => "state",
-        Kind::Command => "order",
-        Kind::Application => "app",
-        Kind::Check => "check",
-        Kind::Output => "output",
-        Kind::Notice => "note",
-        Kind::Other => "event",
+        EventKind::State => "state",
+        EventKind::Command => "cmd",
+        EventKind::Application => "app",
+        EventKind::Check => "check",
+        EventKind::Output => "output",
+        EventKind::Notice => "note",
+        EventKind::Other => "event",
     }
 }
 
-/// `db: PRIM on node1, SECOND on node2`
+/// Returns a one-line summary such as `db: PRIM on node1, SECOND on node2`.
 pub fn summary(module: &ModuleStatus) -> String {
     let nodes: Vec<String> = module
         .nodes
@@ -365,7 +385,7 @@ pub fn summary(module: &ModuleStatus) -> String {
             let state = if on.reachable {
                 on.state.as_str()
             } else {
-                "not heard"
+                "unreachable"
             };
             format!("{state} on {}", on.node)
         })
@@ -373,15 +393,15 @@ pub fn summary(module: &ModuleStatus) -> String {
     one_line(&format!("{}: {}", module.name, nodes.join(", ")))
 }
 
-/// Since `before`; everything, if there is none.
+/// Returns one line per change since `before`, or the whole state if `before` is `None`.
 pub fn changes(before: Option<&ClusterStatus>, now: &ClusterStatus) -> Vec<String> {
     let mut lines = Vec::new();
     for module in &now.modules {
         let old = before.and_then(|before| before.module(&module.name));
         for on in &module.nodes {
             if old
-                .and_then(|old| old.on(&on.node))
-                .is_none_or(|old| shown(old) != shown(on))
+                .and_then(|old| old.on_node(&on.node))
+                .is_none_or(|old| change_key(old) != change_key(on))
             {
                 let state = if on.reachable {
                     on.state.clone()
@@ -412,40 +432,41 @@ pub fn changes(before: Option<&ClusterStatus>, now: &ClusterStatus) -> Vec<Strin
         .flat_map(|before| &before.modules)
         .filter(|module| now.module(&module.name).is_none())
     {
-        lines.push(format!("{}  is gone", module.name));
+        lines.push(format!("{}  was removed", module.name));
     }
     lines.iter().map(|line| one_line(line)).collect()
 }
 
-fn shown(on: &OnNode) -> (&str, &str, &str, &str, bool) {
+fn change_key(on: &ModuleOnNode) -> (&str, &str, &str, &str, bool) {
     (
         &on.state,
-        on.readiness.word(),
+        on.readiness.as_str(),
         &on.reason,
         &on.reason_code,
         on.reachable,
     )
 }
 
-/// It, and its code: 0 fine, 1 warning, 2 critical. `only`: the module that is asked for; what is wrong with the nodes
-/// concerns who asks for everything.
+/// Returns the monitoring plugin's exit code (0 OK, 1 warning, 2 critical) and output line.
+///
+/// If `only` names a module, findings about the nodes are omitted.
 pub fn plugin_line(status: &ClusterStatus, only: Option<&str>, now: SystemTime) -> (u8, String) {
     let findings = status
-        .to_look_at
+        .findings
         .clone()
-        .unwrap_or_else(|| verdict::findings(status));
+        .unwrap_or_else(|| health::findings(status));
     let findings = findings.into_iter().filter(|finding| {
         finding.level != Level::Ok && (only.is_none() || !finding.module.is_empty())
     });
-    let verdicts: Vec<Verdict> = status
+    let summaries: Vec<HealthSummary> = status
         .modules
         .iter()
-        .map(|module| verdict(status, module, now))
+        .map(|module| health_summary(status, module, now))
         .collect();
-    let bad = verdicts
+    let bad = summaries
         .iter()
-        .filter(|verdict| verdict.level != Level::Ok)
-        .map(|verdict| (verdict.level, verdict.to_string()));
+        .filter(|health| health.level != Level::Ok)
+        .map(|health| (health.level, health.to_string()));
     let found = bad
         .chain(findings.map(|finding| (finding.level, finding.text)))
         .collect();
@@ -463,10 +484,11 @@ pub fn plugin_line(status: &ClusterStatus, only: Option<&str>, now: SystemTime) 
     )
 }
 
-/// Of what was found; `well`: what is said when that is nothing.
+/// Formats the plugin's exit code and line from `found`. `ok_text` supplies the text if nothing was
+/// found.
 pub fn plugin_text(
     mut found: Vec<(Level, String)>,
-    well: impl Fn() -> String,
+    ok_text: impl Fn() -> String,
     modules: usize,
 ) -> (u8, String) {
     found.sort_by_key(|(level, _)| std::cmp::Reverse(*level));
@@ -474,8 +496,8 @@ pub fn plugin_text(
     let (critical, warning) = (count(Level::Critical), count(Level::Warning));
     let level = found.first().map_or(Level::Ok, |(level, _)| *level);
     let text = match found.as_slice() {
-        [] => well(),
-        [(_, one)] => one.clone(),
+        [] => ok_text(),
+        [(_, only)] => only.clone(),
         [(_, first), more @ ..] => format!("{first} (and {} more)", more.len()),
     };
     let text = if text.is_empty() {
@@ -483,7 +505,7 @@ pub fn plugin_text(
     } else {
         text
     };
-    // A bar begins the figures.
+    // In plugin output, `|` starts the performance data.
     let text = crate::output::one_line(&text).replace('|', "/");
     let code = match level {
         Level::Ok => 0,
@@ -494,7 +516,7 @@ pub fn plugin_text(
         code,
         format!(
             "UNDERSTUDY {} - {text} | modules={modules} critical={critical} warning={warning}",
-            level.word()
+            level.as_str()
         ),
     )
 }

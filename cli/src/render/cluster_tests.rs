@@ -1,4 +1,4 @@
-//! The text of a status, word by word.
+//! Checks the exact text of the status output.
 
 use super::*;
 use crate::render::cluster;
@@ -25,7 +25,7 @@ fn healthy() -> Value {
                 { "node": "beta", "state": "SECOND", "readiness": "ready", "reason": "in sync with alpha", "reason_code": "in_sync",
                   "since": "2026-11-23T20:59:30Z", "data": "uptodate", "reachable": true, "config_digest": "m" },
             ],
-            "resync": null, "can_fail_over": { "now": true, "reason": "the secondary has everything", "reason_code": "in_sync" },
+            "resync": null, "can_fail_over": { "now": true, "reason": "the secondary is in sync", "reason_code": "in_sync" },
             "virtual_ips": [{ "name": "service", "address": "10.0.0.100/24", "interface": "eth0", "node": "alpha" }],
             "kept": [], "checks": [{ "name": "sql", "ok": true, "output": "" }],
         }],
@@ -37,18 +37,10 @@ fn read(value: &Value) -> ClusterStatus {
 }
 
 #[test]
-fn a_healthy_cluster() {
+fn healthy_cluster_is_rendered() {
     assert_eq!(
         cluster(&read(&healthy()), now(), false),
-        "cluster shop, seen from alpha; 2 nodes, quorum: the witness\n\
-         \n\
-         db  mirror  OK [in_sync]\n  \
-         db runs on alpha. beta has a full copy and takes over if alpha fails.\n\n  \
-         NODE   STATE   DATA      READY  SINCE  WHY\n  \
-         alpha  PRIM    uptodate  yes    3h 2m  in sync with beta [in_sync]\n  \
-         beta   SECOND  uptodate  yes    30s    in sync with alpha [in_sync]\n  \
-         address   10.0.0.100/24 (eth0) on alpha\n  \
-         checks    sql passes\n"
+        "cluster shop, seen from alpha; 2 nodes, quorum: the witness\n\ndb  mirror  OK [in_sync]\n  db is running on alpha. beta is in sync and takes over if alpha fails.\n\n  NODE   STATE   DATA      READY  SINCE  REASON\n  alpha  PRIM    uptodate  yes    3h 2m  in sync with beta [in_sync]\n  beta   SECOND  uptodate  yes    30s    in sync with alpha [in_sync]\n  address   10.0.0.100/24 (eth0) on alpha\n  checks    sql passes\n"
     );
     assert_eq!(
         cluster::plugin_line(&read(&healthy()), None, now()),
@@ -86,18 +78,19 @@ fn transport_is_listed_per_node_only_if_the_nodes_differ() {
     );
 }
 
-/// The other node is gone, and much more.
-fn troubled() -> Value {
+/// Returns a status with an unreachable peer and several other problems.
+fn unhealthy() -> Value {
     let mut status = healthy();
     status["nodes"][1]["reachable"] = json!(false);
     let module = &mut status["modules"][0];
     module["nodes"][0]["state"] = json!("ALONE");
     module["nodes"][1]["reachable"] = json!(false);
     module["nodes"][1]["readiness"] = json!("not_ready");
-    module["nodes"][1]["reason"] = json!("not heard; was SECOND: in sync with alpha");
+    module["nodes"][1]["reason"] = json!("unreachable; was SECOND: in sync with alpha");
     module["nodes"][1]["reason_code"] = json!("unreachable");
     module["nodes"][1]["config_digest"] = json!("other");
-    module["can_fail_over"] = json!({ "now": false, "reason": "there is no secondary that has everything", "reason_code": "alone" });
+    module["can_fail_over"] =
+        json!({ "now": false, "reason": "there is no in-sync secondary", "reason_code": "alone" });
     module["virtual_ips"][0]["node"] = Value::Null;
     module["checks"][0] = json!({ "name": "sql", "ok": false, "output": "refused" });
     module["kept"] = json!([{ "id": "20260102T030405Z-0a1b2c3d", "time": "2026-01-02T03:04:05Z", "bytes": 2048, "path": "/srv/db/x", "node": "beta" }]);
@@ -105,35 +98,34 @@ fn troubled() -> Value {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_what_to_do() {
-    let text = cluster(&read(&troubled()), now(), false);
+fn problems_are_listed_with_next_steps() {
+    let text = cluster(&read(&unhealthy()), now(), false);
     for line in [
         "db  mirror  WARNING [peer_silent]",
-        "  db runs on alpha. beta does not answer.",
-        "  -> There is no second copy now: look at beta. When it is back it catches up by itself.",
-        "  beta   (SECOND)  uptodate  no     30s    not heard; was SECOND: in sync with alpha [unreachable]",
-        "  address   10.0.0.100/24 (eth0) nowhere",
+        "  db is running on alpha. beta is unreachable.",
+        "  -> There is no second copy: check beta. It resynchronises automatically when it is back.",
+        "  beta   (SECOND)  uptodate  no     30s    unreachable; was SECOND: in sync with alpha [unreachable]",
+        "  address   10.0.0.100/24 (eth0) unassigned",
         "  checks    sql FAILS (refused)",
-        "  kept      20260102T030405Z-0a1b2c3d of 2026-01-02T03:04:05Z, 2.0 KiB on beta: /srv/db/x",
-        "to look at:",
-        "  check sql of db fails: refused",
-        "  10.0.0.100/24 of db is on no node",
-        "  data of db that gave way is kept on beta: one tree, 2.0 KiB; `understudy kept db` says how to use or remove it",
-        "  db runs with other files on one node than on the other: `understudy config diff`, and `understudy config push` where they differ; \
-         a node takes them in when the module is stopped there and `understudy reload` is said",
-        "  beta is not heard",
+        "  kept      conflict copy 20260102T030405Z-0a1b2c3d from 2026-01-02T03:04:05Z, 2.0 KiB on beta: /srv/db/x",
+        "needs attention:",
+        "  check sql of db is failing: refused",
+        "  virtual address 10.0.0.100/24 of db is not assigned to any node",
+        "  db has conflict copies on beta: one copy, 2.0 KiB; `understudy kept db` shows how to use or remove them",
+        "  the configuration of db differs between the nodes: compare it with `understudy config diff` and update it with `understudy config push`; to apply it on a node, stop the module there and run `understudy reload`",
+        "  beta is unreachable",
     ] {
         assert!(
             text.lines().any(|found| found == line),
             "{line}\nin\n{text}"
         );
     }
-    assert_eq!(cluster::plugin_line(&read(&troubled()), None, now()).0, 1);
+    assert_eq!(cluster::plugin_line(&read(&unhealthy()), None, now()).0, 1);
 }
 
 #[test]
-fn nobody_serves_is_critical_and_comes_first() {
-    let mut status = troubled();
+fn outage_is_critical_and_listed_first() {
+    let mut status = unhealthy();
     status["modules"][0]["nodes"][0]["state"] = json!("WAIT");
     status["modules"][0]["nodes"][0]["readiness"] = json!("not_ready");
     status["modules"][0]["nodes"][0]["reason"] = json!("outdated | waits");
@@ -141,7 +133,7 @@ fn nobody_serves_is_critical_and_comes_first() {
     assert_eq!(code, 2);
     assert!(
         line.starts_with(
-            "UNDERSTUDY CRITICAL - db is down: nobody serves it. alpha says: outdated / waits"
+            "UNDERSTUDY CRITICAL - db is down: no node is serving it. alpha reports: outdated / waits"
         ),
         "{line}"
     );
@@ -149,17 +141,20 @@ fn nobody_serves_is_critical_and_comes_first() {
 }
 
 #[test]
-fn an_operator_s_stop_is_a_warning() {
+fn stop_by_operator_is_a_warning() {
     let mut status = healthy();
-    for place in 0..2 {
-        let on = &mut status["modules"][0]["nodes"][place];
+    for index in 0..2 {
+        let on = &mut status["modules"][0]["nodes"][index];
         on["state"] = json!("STOP");
         on["readiness"] = json!("not_ready");
         on["reason_code"] = json!("stopped");
     }
     let (code, line) = cluster::plugin_line(&read(&status), Some("db"), now());
     assert_eq!(code, 1, "{line}");
-    assert!(line.contains("an operator ordered it"), "{line}");
+    assert!(
+        line.contains("stopped on all nodes by an operator"),
+        "{line}"
+    );
 }
 
 #[test]
@@ -170,16 +165,16 @@ fn networks_versions_and_files_are_compared() {
     status["nodes"][1]["version"] = json!("0.2.0");
     status["nodes"][1]["config_digest"] = json!("e");
     status["modules"][0]["failover"] = json!(false);
-    let told: Vec<String> = verdict::findings(&read(&status))
+    let texts: Vec<String> = health::findings(&read(&status))
         .into_iter()
         .map(|finding| finding.text)
         .collect();
     assert_eq!(
-        told,
+        texts,
         [
-            "network 2 to beta is down (silent for 12 s)",
+            "network 2 to beta is down (no heartbeat for 12 s)",
             "beta runs version 0.2.0, alpha runs 0.1.0",
-            "cluster.toml differs between alpha and beta: `understudy config diff`, then `understudy config push`",
+            "cluster.toml differs between alpha and beta: run `understudy config diff`, then `understudy config push`",
         ]
     );
     assert_eq!(
@@ -188,12 +183,12 @@ fn networks_versions_and_files_are_compared() {
             .matches("network")
             .count(),
         0,
-        "nodes are no matter of one module"
+        "node findings must not affect the check of one module"
     );
 }
 
 #[test]
-fn progress_and_farms_and_colours() {
+fn progress_farms_and_colours_are_rendered() {
     let mut status = healthy();
     status["modules"][0]["resync"] = json!({ "phase": "content", "bytes_total": 100, "bytes_done": 50, "files_total": 2, "files_done": 1 });
     status["modules"][0]["kind"] = json!("farm");
@@ -204,7 +199,7 @@ fn progress_and_farms_and_colours() {
         "{text}"
     );
     assert!(
-        text.contains("  servers   alpha serves 100 %, beta does not serve 0 % (drained)\n"),
+        text.contains("  servers   alpha is serving 100 %, beta is not serving 0 % (drained)\n"),
         "{text}"
     );
     assert!(
@@ -215,10 +210,10 @@ fn progress_and_farms_and_colours() {
 }
 
 #[test]
-fn an_empty_or_hostile_answer_does_not_hurt() {
+fn empty_or_malformed_status_is_tolerated() {
     assert!(cluster(&read(&json!({})), now(), false).contains("no modules"));
-    let odd = json!({ "modules": [{ "name": "a\nb", "kept": null, "checks": null, "nodes": [{ "node": "n", "since": "yesterday" }] }], "more": 1 });
-    let text = cluster(&read(&odd), now(), false);
+    let malformed = json!({ "modules": [{ "name": "a\nb", "kept": null, "checks": null, "nodes": [{ "node": "n", "since": "yesterday" }] }], "more": 1 });
+    let text = cluster(&read(&malformed), now(), false);
     assert!(
         text.contains("a b  ") && text.contains("yesterday"),
         "{text}"
@@ -226,38 +221,38 @@ fn an_empty_or_hostile_answer_does_not_hurt() {
 }
 
 #[test]
-fn a_watch_prints_what_changed() {
-    let (before, after) = (read(&healthy()), read(&troubled()));
+fn watch_prints_only_changes() {
+    let (before, after) = (read(&healthy()), read(&unhealthy()));
     assert_eq!(cluster::changes(None, &before).len(), 3);
     assert!(cluster::changes(Some(&before), &before).is_empty());
     assert_eq!(
         cluster::changes(Some(&before), &after),
         [
             "db  alpha  ALONE  in sync with beta [in_sync]",
-            "db  beta  (SECOND)  not heard; was SECOND: in sync with alpha [unreachable]",
-            "db  can fail over: no, there is no secondary that has everything [alone]",
+            "db  beta  (SECOND)  unreachable; was SECOND: in sync with alpha [unreachable]",
+            "db  can fail over: no, there is no in-sync secondary [alone]",
         ]
     );
     assert_eq!(
         cluster::changes(Some(&before), &ClusterStatus::default()),
-        ["db  is gone"]
+        ["db  was removed"]
     );
 }
 
 #[test]
-fn events_are_lines() {
+fn events_are_rendered_as_single_lines() {
     let entry: cluster_events::Entry = serde_json::from_value(json!({
         "schema": 1, "seq": 7, "time": "2026-11-23T21:00:00.5Z", "node": "alpha", "module": "db", "kind": "state", "state": "ALONE",
-        "reason": "goes on without beta:\nlost", "reason_code": "degraded", "consequence": "serves alone",
+        "reason": "continuing without beta:\nlost", "reason_code": "degraded", "consequence": "running degraded",
     }))
     .expect("an event");
     assert_eq!(
         cluster::step(&entry),
-        "  alpha  ALONE  goes on without beta: lost [degraded]"
+        "  alpha  ALONE  continuing without beta: lost [degraded]"
     );
     assert_eq!(
-        cluster::logged(&entry),
-        "2026-11-23T21:00:00.5Z  alpha  ALONE   goes on without beta: lost [degraded] -> serves alone"
+        cluster::log_line(&entry),
+        "2026-11-23T21:00:00.5Z  alpha  ALONE   continuing without beta: lost [degraded] -> running degraded"
     );
 }
 

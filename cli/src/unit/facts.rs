@@ -1,11 +1,13 @@
-//! What is known of a unit of systemd and of its processes. Paths and names are a stranger's word: whoever the service runs as has
-//! chosen them. None has a control character in it ([`is_plain`]).
+//! The facts gathered about a systemd unit and its processes.
+//!
+//! Paths and names are untrusted input, because the service's user chose them. None contains a
+//! control character ([`is_plain`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The properties that `systemctl show` is asked for.
+/// The properties requested from `systemctl show`.
 pub const PROPERTIES: [&str; 26] = [
     "Id",
     "LoadState",
@@ -35,7 +37,7 @@ pub const PROPERTIES: [&str; 26] = [
     "ConsistsOf",
 ];
 
-/// What `systemctl show` says of a unit.
+/// The properties of a unit, as printed by `systemctl show`.
 #[derive(Clone, Debug, Default)]
 pub struct Unit(BTreeMap<String, String>);
 
@@ -43,7 +45,7 @@ impl Unit {
     pub fn parse(text: &str) -> Unit {
         let mut properties: BTreeMap<String, String> = BTreeMap::new();
         for (name, value) in text.lines().filter_map(|line| line.split_once('=')) {
-            // EnvironmentFiles and ExecStart come once for each.
+            // EnvironmentFiles and ExecStart appear once per value.
             let all = properties.entry(name.to_owned()).or_default();
             all.push_str(if all.is_empty() { "" } else { " " });
             all.push_str(value);
@@ -51,12 +53,12 @@ impl Unit {
         Unit(properties)
     }
 
-    /// Empty when systemd did not say it.
+    /// Returns the value of a property, or an empty string if it is missing.
     pub fn get(&self, property: &str) -> &str {
         self.0.get(property).map_or("", String::as_str)
     }
 
-    /// With its type, and not by an alias.
+    /// Returns the unit's canonical name, including its type suffix.
     pub fn name(&self) -> &str {
         self.get("Id")
     }
@@ -68,20 +70,20 @@ impl Unit {
         }
     }
 
-    /// It has processes that can be looked at.
-    pub fn runs(&self) -> bool {
+    /// Returns true if the unit has running processes that can be inspected.
+    pub fn is_running(&self) -> bool {
         matches!(
             self.get("ActiveState"),
             "active" | "reloading" | "refreshing"
         )
     }
 
-    /// A time as systemd prints it; none: unlimited, or not known.
+    /// Parses a duration property. Returns `None` if it is infinite or missing.
     pub fn time(&self, property: &str) -> Option<Duration> {
         humantime::parse_duration(self.get(property)).ok()
     }
 
-    /// Absolute paths in a list, without the signs that systemd knows before them.
+    /// Returns the absolute paths in a list property, without systemd's prefix characters.
     pub fn paths(&self, property: &str) -> Vec<PathBuf> {
         let words = self
             .get(property)
@@ -93,7 +95,7 @@ impl Unit {
             .collect()
     }
 
-    /// Units in a list, without those that every service has.
+    /// Returns the units in list properties, except those that every service has.
     pub fn units(&self, properties: &[&str]) -> BTreeSet<String> {
         let ordinary = |unit: &&str| {
             let kind = unit.rsplit_once('.').map_or("", |(_, kind)| kind);
@@ -109,8 +111,9 @@ impl Unit {
             .collect()
     }
 
-    /// Where something is on this machine that the service sees at `path`.
-    pub fn outside(&self, path: &Path) -> PathBuf {
+    /// Translates a path in the service's mount namespace to the host path, according to
+    /// `BindPaths`.
+    pub fn host_path(&self, path: &Path) -> PathBuf {
         let mut bound = self.get("BindPaths").split_whitespace().filter_map(|word| {
             let mut parts = word.trim_start_matches('-').split(':');
             let (from, to) = (parts.next()?, parts.next()?);
@@ -121,37 +124,38 @@ impl Unit {
         bound.next().unwrap_or_else(|| path.to_owned())
     }
 
-    /// What it keeps in /var/lib by systemd's hand.
-    pub fn state(&self) -> Vec<PathBuf> {
-        let below = if self.get("DynamicUser") == "yes" {
+    /// Returns the directories that systemd manages for the service in /var/lib (`StateDirectory`).
+    pub fn state_directories(&self) -> Vec<PathBuf> {
+        let base = if self.get("DynamicUser") == "yes" {
             "/var/lib/private"
         } else {
             "/var/lib"
         };
         self.get("StateDirectory")
             .split_whitespace()
-            .map(|name| Path::new(below).join(name))
+            .map(|name| Path::new(base).join(name))
             .collect()
     }
 }
 
-/// Why a directory is thought to hold the service's data.
+/// The evidence that a directory holds the service's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Sign {
-    /// A file is open, or mapped, for writing.
+pub enum Evidence {
+    /// A file is open or mapped for writing.
     Open,
     /// A file has changed since the service was started.
     Changed,
-    /// The unit says that it may write there.
+    /// The unit declares that it may write there.
     Declared,
     /// It belongs to the service's own user.
     Owned,
 }
 
-/// Something that stays on each server though it lies among the data.
+/// A kind of file that stays local to each server although it is inside the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Local {
-    /// A folder with nothing but texts, called `log` or `logs`: databases have such folders, too, with their data.
+pub enum LocalKind {
+    /// A directory named `log` or `logs` that contains only text files. The name alone is not
+    /// enough, because databases store data in such directories.
     Logs,
     PidFile,
     Socket,
@@ -164,39 +168,42 @@ pub struct Port {
     pub reach: Reach,
 }
 
-/// From where a port can be reached.
+/// The addresses on which a port is reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
-    /// On all addresses, and a connection to 127.0.0.1 was taken.
+    /// It listens on all addresses and accepted a connection to 127.0.0.1.
     All,
-    /// From this machine only, at 127.0.0.1.
-    Machine,
-    /// Only at an address of this machine, or not at 127.0.0.1.
-    Else,
+    /// It listens only on 127.0.0.1.
+    Loopback,
+    /// It listens only on one address of this machine, or is not reachable at 127.0.0.1.
+    Other,
 }
 
-/// All of it.
+/// Everything that was observed about a service.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub struct ServiceFacts {
     pub unit: Unit,
-    /// Directories, each with what speaks for it. Of a file, the one that it is in.
-    pub signs: BTreeSet<(PathBuf, Sign)>,
-    pub local: BTreeSet<(PathBuf, Local)>,
-    /// Users that its processes run as, beside root: many a service gives root's rights up by itself.
+    /// Candidate data directories, each with its evidence. For a file, its parent directory is
+    /// recorded.
+    pub evidence: BTreeSet<(PathBuf, Evidence)>,
+    pub local: BTreeSet<(PathBuf, LocalKind)>,
+    /// The users other than root that its processes run as. Many services drop privileges
+    /// themselves.
     pub users: BTreeSet<String>,
-    /// Programs of its processes.
+    /// The executables of its processes.
     pub programs: BTreeSet<PathBuf>,
     pub ports: BTreeSet<Port>,
-    /// Ports that the system gives to whoever names none: another one after each start.
-    pub passing: Option<(u16, u16)>,
-    /// Its processes see other files than this command: a container, or a root directory of its own.
+    /// The system's ephemeral port range. Such ports change with each start.
+    pub ephemeral_ports: Option<(u16, u16)>,
+    /// Whether its processes see a different file system, because of a container or a separate root
+    /// directory.
     pub confined: bool,
-    /// Files of its settings that are there.
+    /// Its existing configuration files.
     pub settings: BTreeSet<PathBuf>,
 }
 
-impl Facts {
-    /// Whose files it writes.
+impl ServiceFacts {
+    /// Returns the user that owns the files that the service writes.
     pub fn user(&self) -> &str {
         match self.unit.user() {
             "root" => self.users.first().map_or("root", String::as_str),
@@ -205,7 +212,8 @@ impl Facts {
     }
 }
 
-/// It can be written in a comment and in a list of words.
+/// Returns true if `path` is UTF-8 without control characters, so that it is safe in a comment or a
+/// list.
 pub fn is_plain(path: &Path) -> bool {
     path.to_str()
         .is_some_and(|text| !text.chars().any(char::is_control))

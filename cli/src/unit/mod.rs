@@ -1,65 +1,69 @@
-//! `understudy module create --from-unit`: from what was seen of a service to a module that keeps it alive, with the reason for each
-//! part in words. Performs no I/O; `commands/unit.rs` inspects the machine.
+//! Proposes a module for an existing systemd service (`understudy module create --from-unit`), with
+//! an explanation of each choice.
 //!
-//! What must hold: rather too much is replicated than too little. What is missing after a failover is lost; what came along is only
-//! a little work.
+//! This module performs no I/O; `commands/unit.rs` inspects the machine.
+//!
+//! When in doubt, more is replicated rather than less. Data that is missing after a failover is
+//! lost, whereas extra data only costs a little work.
 
 mod facts;
 #[cfg(test)]
 mod tests;
 
 use crate::one_line;
-use cluster::config::limits::DIRECTORIES;
+use cluster::config::limits::MAX_DIRECTORIES;
 use cluster::templates::Values;
-pub use facts::{Facts, Local, PROPERTIES, Port, Reach, Sign, Unit, is_plain};
+pub use facts::{Evidence, LocalKind, PROPERTIES, Port, Reach, ServiceFacts, Unit, is_plain};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The template that is filled.
+/// The template that is filled in.
 pub const TEMPLATE: &str = "mirror";
 
-/// What the template is given, and what it has no keys for.
+/// A proposed module: template values, extra tables and explanations.
 #[derive(Debug, Default)]
 pub struct Proposal {
     pub values: Values,
-    /// Further tables of `module.toml`.
+    /// Additional tables for `module.toml`.
     pub tables: String,
-    /// What is replicated.
+    /// The directories to replicate.
     pub directories: Vec<PathBuf>,
-    /// What was seen, and what follows.
-    pub why: Vec<String>,
-    /// What could not be seen.
+    /// The observations and the conclusions drawn from them.
+    pub reasons: Vec<String>,
+    /// The open questions that the administrator must check.
     pub unknown: Vec<String>,
-    /// What systemd must not start any more, on either server.
+    /// The units that must be disabled on both servers.
     pub units: Vec<String>,
 }
 
 impl Proposal {
-    /// `module.toml` with the reasons above, and with what the template has no place for.
-    pub fn complete(&self, module: &[u8]) -> Vec<u8> {
+    /// Returns the rendered `module.toml` with the explanations as a leading comment and the extra
+    /// tables appended.
+    pub fn complete_module_file(&self, module: &[u8]) -> Vec<u8> {
         let reasons: String = self
-            .words()
+            .explanation()
             .lines()
             .map(|line| format!("# {line}\n"))
             .collect();
         let tables = if self.tables.is_empty() {
             String::new()
         } else {
-            format!("\n# Seen as well.{}", self.tables)
+            format!("\n# Also detected.{}", self.tables)
         };
         [reasons.as_bytes(), b"\n", module, tables.as_bytes()].concat()
     }
 
-    /// The reasons, what nobody could see, and what an administrator does before the first start.
-    pub fn words(&self) -> String {
+    /// Returns the explanations, the open questions, and the step to take before the first start.
+    pub fn explanation(&self) -> String {
         let mut text = String::new();
         for (title, lines) in [
-            ("What was seen, and what follows:", &self.why),
-            ("What could not be seen:", &self.unknown),
+            ("Observations and conclusions:", &self.reasons),
+            ("Could not be determined:", &self.unknown),
         ] {
             text += title;
-            // Names of processes are in here: a line end in one would be a line of the module's.
+            // The lines contain process names, in which a newline would inject a line into the
+            // module file.
             lines
                 .iter()
                 .for_each(|line| text += &format!("\n- {}", one_line(line)));
@@ -72,55 +76,55 @@ impl Proposal {
     }
 }
 
-/// Why there is none.
+/// The reason why no module can be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It runs in a container.
+    /// The service runs in a container.
     Container,
-    /// It has a root directory of its own.
-    Root,
-    /// It runs, and nothing was seen that it writes.
-    Nothing,
-    /// It does not run, and its unit says nothing.
+    /// The service has its own root directory.
+    OwnRoot,
+    /// The service is running, but no written data was found.
+    NoWrites,
+    /// The service is not running, and its unit names no data.
     Stopped,
 }
 
 impl Refusal {
-    /// What is wrong, and what to do.
-    pub fn words(self) -> (&'static str, &'static str) {
+    /// Returns the reason and a hint for the operator.
+    pub fn reason_and_hint(self) -> (&'static str, &'static str) {
         match self {
             Refusal::Container => (
-                "it runs in a container, whose files cannot be told from here",
-                "see `understudy module templates podman`, or docker: they know what containers need",
+                "it runs in a container, whose files cannot be identified from the host",
+                "use the podman or docker template instead; see `understudy module templates podman`",
             ),
-            Refusal::Root => (
-                "it has a root directory of its own, so its paths are not those of this machine",
-                "use `--from mirror`, and name the directory as this machine sees it: --set directory=DIR",
+            Refusal::OwnRoot => (
+                "it has its own root directory, so its paths differ from those of this machine",
+                "use `--from mirror`, and specify the directory as this machine sees it: --set directory=DIR",
             ),
-            Refusal::Nothing => (
-                "nothing was seen that it writes",
-                "name its data: --set directory=DIR. If it has none, `--from farm` runs it on all nodes, `--from service` on one",
+            Refusal::NoWrites => (
+                "no data that it writes was found",
+                "specify its data with --set directory=DIR. If it has none, `--from farm` runs it on all nodes and `--from service` on one",
             ),
             Refusal::Stopped => (
-                "it does not run, and its unit does not say where it writes",
-                "start it and run this again, or name its data: --set directory=DIR",
+                "it is not running, and its unit does not specify where it writes",
+                "start it and run this command again, or specify its data with --set directory=DIR",
             ),
         }
     }
 }
 
-/// Where a file belongs that a service writes.
+/// The classification of a path to which a service writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Home {
-    /// In this directory, which can be replicated.
+pub enum PathClass {
+    /// Application data below this directory, which can be replicated.
     Data(PathBuf),
-    /// On each server: logs, caches, what does not outlive a boot.
+    /// Node-local files: logs, caches and temporary files.
     Local,
-    /// With the system's own files, or in a directory of many: by an administrator's hand.
+    /// System files or a shared parent directory, which the administrator must handle.
     System,
 }
 
-/// Directories of many applications, each with a folder of its own.
+/// Parent directories in which each application has its own subdirectory.
 const SHARED: [&str; 14] = [
     "/home",
     "/media",
@@ -167,37 +171,38 @@ const SYSTEM: [&str; 16] = [
     "/var/lib/understudy",
 ];
 
-/// Where a directory belongs that a service writes in.
-pub fn home(directory: &Path) -> Home {
+/// Classifies a directory to which a service writes.
+pub fn classify(directory: &Path) -> PathClass {
     let within = |list: &[&str]| list.iter().any(|top| directory.starts_with(top));
     if within(&LOCAL) || directory.starts_with("/var/tmp") {
-        return Home::Local;
+        return PathClass::Local;
     }
     let shared = SHARED
         .iter()
         .map(Path::new)
         .filter(|shared| directory.starts_with(shared))
         .max_by_key(|shared| shared.components().count());
-    let own = shared.unwrap_or(Path::new("/"));
+    let base = shared.unwrap_or(Path::new("/"));
     if within(&SYSTEM)
-        || directory == own
-        || (directory.starts_with("/usr") && own == Path::new("/"))
+        || directory == base
+        || (directory.starts_with("/usr") && base == Path::new("/"))
     {
-        return Home::System;
+        return PathClass::System;
     }
-    // A folder right in the root directory is often one of many applications: /data/shop.
-    let depth = own.components().count() + if own == Path::new("/") { 2 } else { 1 };
-    Home::Data(directory.components().take(depth).collect())
+    // A top-level directory often holds several applications, as in /data/shop.
+    let depth = base.components().count() + if base == Path::new("/") { 2 } else { 1 };
+    PathClass::Data(directory.components().take(depth).collect())
 }
 
-/// What a module of this service should be. `directory`: what the administrator has named in place of what was seen.
-pub fn propose(facts: &Facts, directory: Option<&str>) -> Result<Proposal, Refusal> {
+/// Proposes a module for the service. `directory`, if given, overrides the detected data
+/// directories.
+pub fn propose(facts: &ServiceFacts, directory: Option<&str>) -> Result<Proposal, Refusal> {
     let unit = &facts.unit;
     if ["RootDirectory", "RootImage"]
         .iter()
         .any(|property| !unit.get(property).is_empty())
     {
-        return Err(Refusal::Root);
+        return Err(Refusal::OwnRoot);
     }
     if facts.confined || starts_container(unit) {
         return Err(Refusal::Container);
@@ -205,21 +210,21 @@ pub fn propose(facts: &Facts, directory: Option<&str>) -> Result<Proposal, Refus
     let mut proposal = Proposal::default();
     let directories = match directory {
         Some(directory) => vec![PathBuf::from(directory)],
-        None => directories(facts, &mut proposal),
+        None => find_data_directories(facts, &mut proposal),
     };
     if directories.is_empty() {
-        return Err(if unit.runs() {
-            Refusal::Nothing
+        return Err(if unit.is_running() {
+            Refusal::NoWrites
         } else {
             Refusal::Stopped
         });
     }
-    replicate(facts, &directories, &mut proposal);
-    ports(facts, &mut proposal);
-    times(unit, &mut proposal);
-    alike(facts, &directories, &mut proposal);
-    neighbours(unit, &mut proposal);
-    unknown(facts, &mut proposal);
+    add_replication(facts, &directories, &mut proposal);
+    add_port_checks(facts, &mut proposal);
+    add_timeouts(unit, &mut proposal);
+    add_drift_checks(facts, &directories, &mut proposal);
+    add_related_units(unit, &mut proposal);
+    add_open_questions(facts, &mut proposal);
     proposal
         .values
         .insert("unit".into(), unit.name().to_owned());
@@ -227,7 +232,8 @@ pub fn propose(facts: &Facts, directory: Option<&str>) -> Result<Proposal, Refus
     Ok(proposal)
 }
 
-/// Its processes are children of a container's engine, not of the unit.
+/// Returns true if the unit starts a container, whose processes belong to the container engine
+/// rather than to the unit.
 fn starts_container(unit: &Unit) -> bool {
     let program = unit
         .get("ExecStart")
@@ -247,27 +253,30 @@ fn starts_container(unit: &Unit) -> bool {
     })
 }
 
-/// The directories to replicate: the smallest folders of the service's own that hold all it writes.
-fn directories(facts: &Facts, proposal: &mut Proposal) -> Vec<PathBuf> {
+/// Returns the directories to replicate: the smallest service-specific directories that contain
+/// everything it writes.
+fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<PathBuf> {
     let (mut data, mut local, mut system) = (
-        BTreeMap::<PathBuf, BTreeSet<(&Path, Sign)>>::new(),
+        BTreeMap::<PathBuf, BTreeSet<(&Path, Evidence)>>::new(),
         BTreeSet::new(),
         BTreeSet::new(),
     );
-    for (directory, sign) in &facts.signs {
-        match home(directory) {
-            Home::Data(top) => drop(data.entry(top).or_default().insert((directory, *sign))),
-            Home::Local => drop(local.insert(directory.as_path())),
-            // What a unit may write there it seldom does.
-            Home::System if *sign != Sign::Declared => drop(system.insert(directory.as_path())),
-            Home::System => {}
+    for (directory, sign) in &facts.evidence {
+        match classify(directory) {
+            PathClass::Data(top) => drop(data.entry(top).or_default().insert((directory, *sign))),
+            PathClass::Local => drop(local.insert(directory.as_path())),
+            // A unit seldom writes to the system paths that it is merely allowed to.
+            PathClass::System if *sign != Evidence::Declared => {
+                drop(system.insert(directory.as_path()))
+            }
+            PathClass::System => {}
         }
     }
     let logs = |directory: &Path| {
         facts
             .local
             .iter()
-            .any(|(path, what)| *what == Local::Logs && directory.starts_with(path))
+            .any(|(path, kind)| *kind == LocalKind::Logs && directory.starts_with(path))
     };
     let mut found: Vec<PathBuf> = Vec::new();
     for (top, signs) in data {
@@ -277,50 +286,54 @@ fn directories(facts: &Facts, proposal: &mut Proposal) -> Vec<PathBuf> {
             .any(|program| program.starts_with(&top));
         let written: BTreeSet<&Path> = signs
             .iter()
-            .filter(|(directory, sign)| *sign != Sign::Owned && !logs(directory))
+            .filter(|(directory, sign)| *sign != Evidence::Owned && !logs(directory))
             .map(|(directory, _)| *directory)
             .collect();
         if written.is_empty() && programs {
             proposal.unknown.push(format!(
-                "whether it ever writes in {}, where its programs are: it is not replicated. Install the same version on both servers",
+                "whether it ever writes in {}, which holds its programs and is not replicated. Install the same version on both servers",
                 top.display()
             ));
-        } else if written.is_empty() && signs.iter().all(|(_, sign)| *sign != Sign::Owned) {
+        } else if written.is_empty() && signs.iter().all(|(_, sign)| *sign != Evidence::Owned) {
             local.extend(signs.iter().map(|(directory, _)| *directory));
         } else if programs {
-            found.push(beside_programs(&top, &written, facts, proposal));
+            found.push(choose_within_program_dir(&top, &written, facts, proposal));
         } else if !found.iter().any(|above| top.starts_with(above)) {
             found.push(top);
         }
     }
     if !local.is_empty() {
-        proposal.why.push(format!(
-            "Each server keeps its own {}: logs, caches, what a boot clears.",
-            list(&local)
+        proposal.reasons.push(format!(
+            "Each server keeps its own {}: logs, caches and temporary files.",
+            join_paths(&local)
         ));
     }
     if !system.is_empty() {
         proposal.unknown.push(format!(
-            "what it changes in {}, which is the system's and not replicated: keep that alike on both servers, or have it write elsewhere",
-            list(&system)
+            "the changes that it makes in {}, which is a system path and is not replicated. Keep it identical on both servers, or make the service write elsewhere",
+            join_paths(&system)
         ));
     }
-    if found.len() > DIRECTORIES {
-        let rest: BTreeSet<&Path> = found[DIRECTORIES..].iter().map(PathBuf::as_path).collect();
+    if found.len() > MAX_DIRECTORIES {
+        let rest: BTreeSet<&Path> = found[MAX_DIRECTORIES..]
+            .iter()
+            .map(PathBuf::as_path)
+            .collect();
         proposal.unknown.push(format!(
-            "how to replicate {}: a module has at most {DIRECTORIES} directories",
-            list(&rest)
+            "how to replicate {}: a module has at most {MAX_DIRECTORIES} directories",
+            join_paths(&rest)
         ));
-        found.truncate(DIRECTORIES);
+        found.truncate(MAX_DIRECTORIES);
     }
     found
 }
 
-/// Of a folder with programs, the one folder that is written if there is just one, else all of it.
-fn beside_programs(
+/// Chooses the part of a program directory to replicate: the only subdirectory that is written, if
+/// there is just one, or else all of it.
+fn choose_within_program_dir(
     top: &Path,
     written: &BTreeSet<&Path>,
-    facts: &Facts,
+    facts: &ServiceFacts,
     proposal: &mut Proposal,
 ) -> PathBuf {
     let below = |directory: &Path| {
@@ -330,30 +343,28 @@ fn beside_programs(
             .and_then(|rest| rest.components().next())
             .map(|first| top.join(first))
     };
-    let folders: BTreeSet<Option<PathBuf>> =
+    let subdirs: BTreeSet<Option<PathBuf>> =
         written.iter().map(|directory| below(directory)).collect();
     let shown = top.display();
-    if let [Some(folder)] = folders.iter().collect::<Vec<_>>()[..]
+    if let [Some(subdir)] = subdirs.iter().collect::<Vec<_>>()[..]
         && !facts
             .programs
             .iter()
-            .any(|program| program.starts_with(folder))
+            .any(|program| program.starts_with(subdir))
     {
         proposal.unknown.push(format!(
-            "whether it writes in {shown} beside {}, which alone is replicated: if it keeps settings there, take all of it: \
-             --set directory={shown}. If not, install the same version on both servers",
-            folder.display()
+            "whether it writes in {shown} outside {}, the only part that is replicated. If it stores settings there, replicate all of it with --set directory={shown}. Otherwise, install the same version on both servers",
+            subdir.display()
         ));
-        return folder.clone();
+        return subdir.clone();
     }
     proposal.unknown.push(format!(
-        "how its updates go: {shown} is replicated with its programs, since it writes among them. Install them where it runs, and nothing \
-         in there on the other server"
+        "how it is updated: {shown} is replicated with its programs, because it writes among them. Install updates on the primary only, and install nothing in that directory on the other server"
     ));
     top.to_owned()
 }
 
-fn list(paths: &BTreeSet<&Path>) -> String {
+fn join_paths(paths: &BTreeSet<&Path>) -> String {
     paths
         .iter()
         .map(|path| path.display().to_string())
@@ -361,57 +372,57 @@ fn list(paths: &BTreeSet<&Path>) -> String {
         .join(", ")
 }
 
-fn replicate(facts: &Facts, directories: &[PathBuf], proposal: &mut Proposal) {
+fn add_replication(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut Proposal) {
     let mut clear = Vec::new();
-    for (place, directory) in directories.iter().enumerate() {
+    for (index, directory) in directories.iter().enumerate() {
         let mut excluded = Vec::new();
-        for (path, what) in facts
+        for (path, kind) in facts
             .local
             .iter()
             .filter(|(path, _)| path.starts_with(directory) && path != directory)
         {
-            let Some(pattern) = path.strip_prefix(directory).ok().and_then(pattern) else {
+            let Some(pattern) = path.strip_prefix(directory).ok().and_then(literal_pattern) else {
                 continue;
             };
-            excluded.push(if *what == Local::Logs {
+            excluded.push(if *kind == LocalKind::Logs {
                 format!("{pattern}/**")
             } else {
                 pattern
             });
-            // What a crash leaves keeps some applications from starting.
-            if *what != Local::Logs && !path.to_string_lossy().contains(' ') {
+            // Stale PID files and sockets prevent some applications from starting after a crash.
+            if *kind != LocalKind::Logs && !path.to_string_lossy().contains(' ') {
                 clear.push(path.display().to_string());
             }
         }
-        let signs: BTreeSet<Sign> = facts
-            .signs
+        let signs: BTreeSet<Evidence> = facts
+            .evidence
             .iter()
             .filter(|(path, _)| path.starts_with(directory))
             .map(|(_, sign)| *sign)
             .collect();
-        let reasons: Vec<&str> = signs.iter().map(|sign| words(*sign)).collect();
+        let reasons: Vec<&str> = signs.iter().map(|sign| describe_evidence(*sign)).collect();
         let reasons = if reasons.is_empty() {
-            "you named it".to_owned()
+            "it was specified with --set".to_owned()
         } else {
             reasons.join(", ")
         };
         let shown = directory.display();
         proposal
-            .why
+            .reasons
             .push(format!("{shown} is replicated: {reasons}."));
         if !excluded.is_empty() {
-            proposal.why.push(format!(
-                "Each server keeps its own {} in there: logs, PID files, sockets.",
+            proposal.reasons.push(format!(
+                "Each server keeps its own {} in that directory: logs, PID files and sockets.",
                 excluded.join(", ")
             ));
         }
-        if place == 0 {
+        if index == 0 {
             proposal
                 .values
                 .insert("directory".into(), shown.to_string());
             proposal
                 .values
-                .insert("exclude".into(), joined(excluded, ","));
+                .insert("exclude".into(), join_bounded(excluded, ","));
         } else {
             let name = shown.to_string().trim_matches('/').replace('/', "-");
             let exclude: Vec<String> = excluded.iter().map(|pattern| quoted(pattern)).collect();
@@ -423,102 +434,110 @@ fn replicate(facts: &Facts, directories: &[PathBuf], proposal: &mut Proposal) {
             );
         }
     }
-    proposal.values.insert("clear".into(), joined(clear, " "));
+    proposal
+        .values
+        .insert("clear".into(), join_bounded(clear, " "));
 }
 
-fn words(sign: Sign) -> &'static str {
+fn describe_evidence(sign: Evidence) -> &'static str {
     match sign {
-        Sign::Open => "files there are open for writing",
-        Sign::Changed => "files there have changed since the start",
-        Sign::Declared => "the unit names it as its data",
-        Sign::Owned => "it belongs to the service's user",
+        Evidence::Open => "files in it are open for writing",
+        Evidence::Changed => "files in it have changed since the service started",
+        Evidence::Declared => "the unit declares it as its data",
+        Evidence::Owned => "it belongs to the service's user",
     }
 }
 
-/// As many as a value of a template takes. More PID files and settings than that are no loss.
-fn joined(items: Vec<String>, between: &str) -> String {
-    let mut left = 1000_usize;
+/// Joins as many items as fit into a template value. Dropping further PID files or settings is
+/// harmless.
+fn join_bounded(items: Vec<String>, separator: &str) -> String {
+    let mut remaining = 1000_usize;
     let fits = |item: &String| {
-        left = left.saturating_sub(item.len() + between.len());
-        left > 0
+        remaining = remaining.saturating_sub(item.len() + separator.len());
+        remaining > 0
     };
     items
         .into_iter()
         .take_while(fits)
         .collect::<Vec<_>>()
-        .join(between)
+        .join(separator)
 }
 
-/// A path as a pattern that only it matches; none where it has signs that mean something in one, or in a list.
-fn pattern(path: &Path) -> Option<String> {
+/// Returns a pattern that matches only `path`, or `None` if the path contains characters that are
+/// special in patterns or lists.
+fn literal_pattern(path: &Path) -> Option<String> {
     let text = path.to_str()?;
     (!text.contains(['*', '?', '[', ']', '{', '}', '\\', '!', ',', '"']))
         .then(|| format!("/{text}"))
 }
 
-/// As a string of TOML. There are no control characters in it.
+/// Quotes `text` as a TOML string. It contains no control characters.
 fn quoted(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
-/// A check for each port. One of them decides over the application: it is known when that listens, since a start waits for it.
-fn ports(facts: &Facts, proposal: &mut Proposal) {
-    let passing = |port: &Port| {
+/// Adds a check for each port. The first port that listens on all addresses determines the
+/// application's health, and a start waits for it. The others are only logged.
+fn add_port_checks(facts: &ServiceFacts, proposal: &mut Proposal) {
+    let is_ephemeral = |port: &Port| {
         facts
-            .passing
+            .ephemeral_ports
             .is_some_and(|(first, last)| (first..=last).contains(&port.number))
     };
     for port in &facts.ports {
         let number = port.number;
         match port.reach {
-            _ if passing(port) => {
+            _ if is_ephemeral(port) => {
                 proposal.unknown.push(format!(
-                    "why port {number} is open: the system gives such ones out, and another one after the next start. No check"
+                    "why port {number} is open. It is an ephemeral port that changes with each start, so it is not checked"
                 ));
             }
             Reach::All if !proposal.values.contains_key("port") => {
                 proposal.values.insert("port".into(), number.to_string());
-                proposal.why.push(format!(
-                    "Port {number} is checked: a start has succeeded when it listens, and the application is restarted when nobody answers there."
+                proposal.reasons.push(format!(
+                    "Port {number} is checked: a start succeeds once it is listening, and the application is restarted if it stops responding."
                 ));
             }
-            Reach::All | Reach::Machine => {
+            Reach::All | Reach::Loopback => {
                 proposal.tables += &format!(
                     "\n[[check]]\nname = \"port-{number}\"\nkind = \"tcp\"\naddress = \"127.0.0.1:{number}\"\n\
                      interval = \"5s\"\ntimeout = \"3s\"\nfall = 2\non_failure = \"log\"\n"
                 );
-                proposal.why.push(format!(
-                    "Port {number} is looked at, and only told when nobody answers there."
+                proposal.reasons.push(format!(
+                    "Port {number} is checked, but a failure is only logged."
                 ));
             }
-            Reach::Else => {}
+            Reach::Other => {}
         }
-        if port.reach != Reach::All && !passing(port) {
-            let open = if port.reach == Reach::Machine {
+        if port.reach != Reach::All && !is_ephemeral(port) {
+            let open = if port.reach == Reach::Loopback {
                 "to this machine only"
             } else {
-                "at one address of this machine only"
+                "on only one address of this machine"
             };
             proposal.unknown.push(format!(
-                "whether clients need port {number}: it is open {open}. Let the application listen \
-                 on all, on both servers, and they reach it at the address that moves"
+                "whether clients need port {number}: it is open {open}. Make the application listen on all addresses on both servers, so that clients can reach it at the virtual IP"
             ));
         }
     }
 }
 
-/// systemd does not say how long a start takes until the application answers, so it gets some minutes.
-const START: Duration = Duration::from_secs(300);
-/// For what systemd waits for without an end.
-const LONG: Duration = Duration::from_secs(600);
-/// So that systemd's own limit comes first.
-const BEHIND: Duration = Duration::from_secs(10);
+/// The minimum start timeout. systemd does not know how long the application takes to become ready,
+/// so allow a few minutes.
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(300);
+/// The stop timeout for a unit whose own timeout is infinite.
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The margin that lets systemd's own timeout expire first.
+const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
-fn times(unit: &Unit, proposal: &mut Proposal) {
-    let start = unit.time("TimeoutStartUSec").unwrap_or(START).max(START);
+fn add_timeouts(unit: &Unit, proposal: &mut Proposal) {
+    let start = unit
+        .time("TimeoutStartUSec")
+        .unwrap_or(MIN_START_TIMEOUT)
+        .max(MIN_START_TIMEOUT);
     let stop = unit
         .time("TimeoutStopUSec")
-        .map_or(LONG, |time| time + BEHIND);
+        .map_or(DEFAULT_STOP_TIMEOUT, |time| time + STOP_TIMEOUT_MARGIN);
     let mut set = |key: &str, time: Duration| {
         proposal
             .values
@@ -526,27 +545,29 @@ fn times(unit: &Unit, proposal: &mut Proposal) {
     };
     set("start_timeout", start);
     set("stop_timeout", stop);
-    let why = match unit.time("TimeoutStopUSec") {
-        Some(_) => "as long as systemd gives it, and a little more",
-        None => "systemd gives it as long as it likes, and a failover should not wait for ever",
+    let reason = match unit.time("TimeoutStopUSec") {
+        Some(_) => "systemd's own timeout plus a margin",
+        None => "systemd sets no limit, but a failover must not wait forever",
     };
-    proposal
-        .why
-        .push(format!("It may take {} s to stop: {why}.", stop.as_secs()));
+    proposal.reasons.push(format!(
+        "It may take {} s to stop: {reason}.",
+        stop.as_secs()
+    ));
 }
 
-/// What is not replicated and has to be there on the other server.
-fn alike(facts: &Facts, directories: &[PathBuf], proposal: &mut Proposal) {
+/// Records the user and the settings files, which are not replicated but must be equal on both
+/// servers.
+fn add_drift_checks(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut Proposal) {
     let (unit, user) = (&facts.unit, facts.user());
     if unit.get("DynamicUser") == "yes" {
-        let user = "whether its user has the same number on both servers: systemd makes him at each start (`systemctl show -p UID` says it)";
+        let user = "whether its user has the same UID on both servers: systemd creates the user at each start (see `systemctl show -p UID`)";
         proposal.unknown.push(user.into());
     } else {
         proposal.values.insert("user".into(), user.to_owned());
         if user != "root" {
             proposal
-                .why
-                .push(format!("It runs as user {user}: both servers need it, with the same number. `understudy status` says if not."));
+                .reasons
+                .push(format!("It runs as user {user}, which must exist with the same UID on both servers. `understudy status` reports a mismatch."));
         }
     }
     let files = facts.settings.iter().filter(|file| {
@@ -559,23 +580,23 @@ fn alike(facts: &Facts, directories: &[PathBuf], proposal: &mut Proposal) {
         .filter(|file| !file.contains([' ', '*', '?', '[']))
         .collect();
     if !files.is_empty() {
-        proposal.why.push(format!(
-            "Both servers need the same {}: `understudy status` says if they differ.",
+        proposal.reasons.push(format!(
+            "Both servers need the same {}. `understudy status` reports any difference.",
             files.join(", ")
         ));
         proposal
             .values
-            .insert("alike_files".into(), joined(files, " "));
+            .insert("alike_files".into(), join_bounded(files, " "));
     }
 }
 
-/// Other units that have to do with it.
-fn neighbours(unit: &Unit, proposal: &mut Proposal) {
+/// Records the units that trigger this one, that it needs, and that depend on it.
+fn add_related_units(unit: &Unit, proposal: &mut Proposal) {
     let triggers = unit.units(&["TriggeredBy"]);
     if !triggers.is_empty() {
         let all = triggers.iter().cloned().collect::<Vec<_>>().join(" ");
-        proposal.why.push(format!(
-            "{all} can start it at any time, so the module starts and stops that as well."
+        proposal.reasons.push(format!(
+            "{all} can start it at any time, so the module starts and stops that too."
         ));
         proposal.values.insert("triggers".into(), all);
     }
@@ -589,20 +610,19 @@ fn neighbours(unit: &Unit, proposal: &mut Proposal) {
         .difference(&triggers)
     {
         proposal.unknown.push(format!(
-            "what {needed} keeps, which it needs: run that on both servers. If it has data (a database), it has to be a module, too, named in \
-             depends_on"
+            "whether its dependency {needed} stores data. Run it on both servers; if it has data (such as a database), make it a module too and list it in depends_on"
         ));
     }
     for other in unit.units(&["RequiredBy", "BoundBy", "ConsistsOf"]) {
         proposal.unknown.push(format!(
-            "whether clients need {other}: systemd stops it with {}, and nobody starts it again, unless the module's scripts do",
+            "whether clients need {other}: systemd stops it together with {}, and it is not restarted unless the module's scripts do so",
             unit.name()
         ));
     }
 }
 
-/// Programs that a template of their own knows better.
-const KNOWN: [(&str, &str); 10] = [
+/// Programs that have a dedicated template, with the template's name.
+const DEDICATED_TEMPLATES: [(&str, &str); 10] = [
     ("postgres", "postgresql"),
     ("mariadbd", "mariadb"),
     ("mysqld", "mysql"),
@@ -615,30 +635,31 @@ const KNOWN: [(&str, &str); 10] = [
     ("qemu-system-x86_64", "kvm"),
 ];
 
-fn unknown(facts: &Facts, proposal: &mut Proposal) {
+fn add_open_questions(facts: &ServiceFacts, proposal: &mut Proposal) {
     let names: BTreeSet<&str> = facts
         .programs
         .iter()
         .filter_map(|program| program.file_name()?.to_str())
         .collect();
-    let known: BTreeSet<&str> = KNOWN
+    let templates: BTreeSet<&str> = DEDICATED_TEMPLATES
         .iter()
         .filter(|(program, _)| names.contains(program))
         .map(|(_, template)| *template)
         .collect();
-    for template in known {
+    for template in templates {
         proposal
             .unknown
-            .insert(0, format!("what the template {template} knows of this application, and should be taken for it: --from {template}"));
+            .insert(0, format!("the needs of this application that the {template} template covers. Prefer it: --from {template}"));
     }
-    if !facts.unit.runs() {
-        let first = "open files and ports: it does not run. Start it and run this again";
+    if !facts.unit.is_running() {
+        let first =
+            "open files and ports, because it is not running. Start it and run this command again";
         proposal.unknown.insert(0, first.into());
     }
     proposal.unknown.extend(
         [
-            "what it writes seldom, and elsewhere: its manual says where. Let it work for a day and run this again with --dry-run",
-            "whether its licence is bound to this machine: ask its vendor for one that is good on both",
+            "files that it writes rarely or elsewhere. Check its manual, or let it run for a day and repeat this command with --dry-run",
+            "whether its licence is bound to this machine. Ask the vendor for one that is valid on both servers",
         ]
         .map(str::to_owned),
     );

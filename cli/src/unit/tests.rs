@@ -1,33 +1,34 @@
-//! Services as vendors make them, and what becomes of each.
+//! Checks the modules proposed for typical vendor services.
 
 use super::*;
 use cluster::templates::{find, render};
 
-/// A service that runs, by the properties that differ from a plain one, and the directories in which it has files open.
-fn service(properties: &str, open: &[&str]) -> Facts {
-    let usual = "Id=shop.service\nLoadState=loaded\nActiveState=active\nUser=shop\nTimeoutStartUSec=1min 30s\nTimeoutStopUSec=1min 30s\n\
+/// Returns the facts of a running service. `properties` override the defaults, and `open` lists the
+/// directories in which it has open files.
+fn service(properties: &str, open: &[&str]) -> ServiceFacts {
+    let defaults = "Id=shop.service\nLoadState=loaded\nActiveState=active\nUser=shop\nTimeoutStartUSec=1min 30s\nTimeoutStopUSec=1min 30s\n\
                  Requires=system.slice sysinit.target\nExecStart={ path=/usr/bin/java ; argv[]=/usr/bin/java -jar /opt/shop/shop.jar ; }\n";
-    // The last word counts for a property, as for systemd: those that differ replace the usual ones.
+    // As in systemd, an overriding property replaces the default.
     let differs = |line: &&str| {
         !properties
             .lines()
             .any(|other| other.split('=').next() == line.split('=').next())
     };
-    let text: String = usual
+    let text: String = defaults
         .lines()
         .filter(differs)
         .chain(properties.lines())
         .map(|line| format!("{line}\n"))
         .collect();
-    let signs = open
+    let evidence = open
         .iter()
-        .map(|path| (PathBuf::from(path), Sign::Open))
+        .map(|path| (PathBuf::from(path), Evidence::Open))
         .collect();
-    Facts {
+    ServiceFacts {
         unit: Unit::parse(&text),
-        signs,
-        passing: Some((32768, 60999)),
-        ..Facts::default()
+        evidence,
+        ephemeral_ports: Some((32768, 60999)),
+        ..ServiceFacts::default()
     }
 }
 
@@ -35,7 +36,7 @@ fn paths<const N: usize>(paths: [&str; N]) -> BTreeSet<PathBuf> {
     paths.into_iter().map(PathBuf::from).collect()
 }
 
-/// The module as it is written, checked as `config check` reads it.
+/// Renders the proposed module, validates it like `config check`, and returns it parsed.
 fn module(proposal: &Proposal) -> toml::Table {
     let dir = tempfile::tempdir().expect("a directory");
     let node = |number: u32| {
@@ -47,56 +48,59 @@ fn module(proposal: &Proposal) -> toml::Table {
         node(2)
     );
     std::fs::write(dir.path().join("cluster.toml"), cluster).expect("written");
-    let folder = dir.path().join("modules/shop");
-    std::fs::create_dir_all(&folder).expect("made");
-    let mut files = render(find(TEMPLATE).expect("there is one"), &proposal.values)
-        .unwrap_or_else(|why| panic!("{why}"));
-    files[0].bytes = proposal.complete(&files[0].bytes);
+    let module_dir = dir.path().join("modules/shop");
+    std::fs::create_dir_all(&module_dir).expect("made");
+    let mut files = render(
+        find(TEMPLATE).expect("the template exists"),
+        &proposal.values,
+    )
+    .unwrap_or_else(|err| panic!("{err}"));
+    files[0].bytes = proposal.complete_module_file(&files[0].bytes);
     for file in &files {
-        let path = folder.join(&file.path);
+        let path = module_dir.join(&file.path);
         std::fs::write(&path, &file.bytes).expect("written");
         std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755))
             .expect("set");
     }
     let text = String::from_utf8(files[0].bytes.clone()).expect("text");
-    let cluster = cluster::config::load_cluster(dir.path()).expect("sound");
-    let mistakes = cluster::config::load_module(dir.path(), "shop", &cluster)
+    let cluster = cluster::config::load_cluster(dir.path()).expect("valid");
+    let problems = cluster::config::load_module(dir.path(), "shop", &cluster)
         .err()
         .unwrap_or_default();
-    assert!(mistakes.is_empty(), "{mistakes:?}\n{text}");
+    assert!(problems.is_empty(), "{problems:?}\n{text}");
     text.parse().expect("TOML")
 }
 
 fn replicated(module: &toml::Table) -> Vec<&str> {
     let all = module["replicate"].as_array().expect("a list");
     all.iter()
-        .map(|one| one["directory"].as_str().expect("text"))
+        .map(|entry| entry["directory"].as_str().expect("text"))
         .collect()
 }
 
-fn says(lines: &[String], words: &str) {
+fn assert_contains(lines: &[String], expected: &str) {
     assert!(
-        lines.iter().any(|line| line.contains(words)),
-        "{words}: {lines:#?}"
+        lines.iter().any(|line| line.contains(expected)),
+        "{expected}: {lines:#?}"
     );
 }
 
 #[test]
-fn programs_in_opt_data_in_var_lib() {
+fn data_is_replicated_but_programs_are_not() {
     let mut facts = service(
         "EnvironmentFiles=/etc/default/shop (ignore_errors=yes)",
         &["/var/lib/shop/db", "/var/log/shop", "/opt/shop/logs"],
     );
     facts.programs = paths(["/opt/shop/jre/bin/java"]);
     facts.local = BTreeSet::from([
-        (PathBuf::from("/opt/shop/logs"), Local::Logs),
-        (PathBuf::from("/var/lib/shop/shop.pid"), Local::PidFile),
+        (PathBuf::from("/opt/shop/logs"), LocalKind::Logs),
+        (PathBuf::from("/var/lib/shop/shop.pid"), LocalKind::PidFile),
     ]);
-    facts.signs.insert(("/opt/shop".into(), Sign::Owned));
+    facts.evidence.insert(("/opt/shop".into(), Evidence::Owned));
     facts.settings = paths(["/etc/default/shop"]);
     facts.ports = BTreeSet::from(
         [
-            (8005, Reach::Machine),
+            (8005, Reach::Loopback),
             (8080, Reach::All),
             (41234, Reach::All),
         ]
@@ -107,7 +111,7 @@ fn programs_in_opt_data_in_var_lib() {
     assert_eq!(
         replicated(&module),
         ["/var/lib/shop"],
-        "what it only logs is no reason to replicate its programs"
+        "writing only logs is no reason to replicate the programs"
     );
     assert_eq!(
         module["replicate"][0]["exclude"]
@@ -137,38 +141,38 @@ fn programs_in_opt_data_in_var_lib() {
     assert_eq!(
         fails("port-41234"),
         None,
-        "a check of a port that changes would end a sound application"
+        "a check of an ephemeral port would stop a healthy application"
     );
-    says(&proposal.why, "/var/log/shop");
-    says(&proposal.unknown, "port 41234");
-    says(&proposal.unknown, "whether it ever writes in /opt/shop");
-    says(&proposal.unknown, "licence");
+    assert_contains(&proposal.reasons, "/var/log/shop");
+    assert_contains(&proposal.unknown, "port 41234");
+    assert_contains(&proposal.unknown, "whether it ever writes in /opt/shop");
+    assert_contains(&proposal.unknown, "licence");
     assert_eq!(proposal.units, ["shop.service"]);
 }
 
 #[test]
-fn two_places_are_one_consistent_whole() {
+fn two_data_directories_share_one_module() {
     let facts = service("", &["/srv/a/files", "/srv/a", "/srv/b/x/y", "/tmp"]);
     let module = module(&propose(&facts, None).expect("a proposal"));
     assert_eq!(replicated(&module), ["/srv/a", "/srv/b"]);
 }
 
 #[test]
-fn everything_below_one_folder() {
+fn data_among_programs_selects_the_smallest_directory() {
     let mut facts = service("User=", &["/opt/app/data/db", "/opt/app/conf"]);
     facts.programs = paths(["/opt/app/bin/server"]);
     let proposal = propose(&facts, None).expect("a proposal");
     assert_eq!(replicated(&module(&proposal)), ["/opt/app"]);
-    says(&proposal.unknown, "is replicated with its programs");
+    assert_contains(&proposal.unknown, "is replicated with its programs");
 
-    facts.signs = [("/opt/app/data/db".into(), Sign::Open)].into();
+    facts.evidence = [("/opt/app/data/db".into(), Evidence::Open)].into();
     let proposal = propose(&facts, None).expect("a proposal");
     assert_eq!(replicated(&module(&proposal)), ["/opt/app/data"]);
-    says(&proposal.unknown, "--set directory=/opt/app");
+    assert_contains(&proposal.unknown, "--set directory=/opt/app");
 }
 
 #[test]
-fn an_instance_with_a_socket_and_neighbours() {
+fn triggers_and_dependencies_of_an_instance_are_reported() {
     let unit = "Id=shop@1.service\nTriggeredBy=shop@1.socket\n\
                 Requires=shop@1.socket postgresql.service sysinit.target\nRequiredBy=worker.service\nTimeoutStopUSec=infinity";
     let proposal = propose(&service(unit, &["/var/lib/shop/1"]), None).expect("a proposal");
@@ -183,37 +187,40 @@ fn an_instance_with_a_socket_and_neighbours() {
     );
     assert_eq!(module["application"]["stop_timeout"].as_str(), Some("600s"));
     assert_eq!(proposal.units, ["shop@1.socket", "shop@1.service"]);
-    says(&proposal.unknown, "what postgresql.service keeps");
-    says(&proposal.unknown, "whether clients need worker.service");
+    assert_contains(
+        &proposal.unknown,
+        "whether its dependency postgresql.service stores data",
+    );
+    assert_contains(&proposal.unknown, "whether clients need worker.service");
     assert!(!proposal.unknown.iter().any(|line| line.contains("sysinit")));
 }
 
 #[test]
-fn containers_are_for_their_own_templates() {
+fn containers_and_chroots_are_refused() {
     let podman = service(
         "ExecStart={ path=/usr/bin/podman ; argv[]=/usr/bin/podman run shop ; }",
         &["/srv/a"],
     );
     assert_eq!(propose(&podman, None).unwrap_err(), Refusal::Container);
-    let confined = Facts {
+    let confined = ServiceFacts {
         confined: true,
         ..service("", &["/data/x"])
     };
     assert_eq!(propose(&confined, None).unwrap_err(), Refusal::Container);
     assert_eq!(
         propose(&service("RootDirectory=/srv/root", &[]), None).unwrap_err(),
-        Refusal::Root
+        Refusal::OwnRoot
     );
 }
 
 #[test]
-fn a_database_of_its_own() {
+fn embedded_database_is_replicated_and_template_suggested() {
     let mut facts = service("", &["/var/lib/shop/pg/base", "/var/lib/shop/files"]);
     facts.programs = paths(["/usr/lib/postgresql/15/bin/postgres", "/usr/bin/java"]);
-    // A database's folder that is called `log` is no folder of logs unless it was seen to be one.
+    // A directory named `log` is not excluded unless it was seen to contain only logs.
     facts
-        .signs
-        .insert(("/var/lib/shop/derby/log".into(), Sign::Changed));
+        .evidence
+        .insert(("/var/lib/shop/derby/log".into(), Evidence::Changed));
     let proposal = propose(&facts, None).expect("a proposal");
     let module = module(&proposal);
     assert_eq!(replicated(&module), ["/var/lib/shop"]);
@@ -223,12 +230,13 @@ fn a_database_of_its_own() {
             .expect("a list")
             .is_empty()
     );
-    says(&proposal.unknown, "--from postgresql");
+    assert_contains(&proposal.unknown, "--from postgresql");
 }
 
-/// Who runs a process chooses its name, and root reads the module.
+/// The service's user controls process names, and root loads the module, so names must not inject
+/// configuration.
 #[test]
-fn names_of_processes_are_no_lines_of_the_module() {
+fn process_names_cannot_inject_configuration() {
     let mut proposal = propose(&service("", &["/srv/a"]), None).expect("a proposal");
     proposal
         .unknown
@@ -237,21 +245,21 @@ fn names_of_processes_are_no_lines_of_the_module() {
 }
 
 #[test]
-fn a_stopped_service_is_only_what_its_unit_says() {
+fn stopped_service_is_judged_by_its_unit_only() {
     let mut facts = service("ActiveState=inactive", &[]);
     assert_eq!(propose(&facts, None).unwrap_err(), Refusal::Stopped);
     assert_eq!(
         propose(&service("", &["/var/log/shop"]), None).unwrap_err(),
-        Refusal::Nothing
+        Refusal::NoWrites
     );
-    facts.signs = [
-        ("/var/lib/shop".into(), Sign::Declared),
-        ("/etc/shop".into(), Sign::Declared),
+    facts.evidence = [
+        ("/var/lib/shop".into(), Evidence::Declared),
+        ("/etc/shop".into(), Evidence::Declared),
     ]
     .into();
     let proposal = propose(&facts, None).expect("a proposal");
     assert!(
-        proposal.unknown[0].contains("Start it and run this again"),
+        proposal.unknown[0].contains("Start it and run this command again"),
         "{:?}",
         proposal.unknown
     );
@@ -261,9 +269,9 @@ fn a_stopped_service_is_only_what_its_unit_says() {
 }
 
 #[test]
-fn where_directories_belong() {
-    let data = |path: &str| match home(Path::new(path)) {
-        Home::Data(top) => top.display().to_string(),
+fn directories_are_classified() {
+    let data = |path: &str| match classify(Path::new(path)) {
+        PathClass::Data(top) => top.display().to_string(),
         other => format!("{other:?}"),
     };
     let cases = [
@@ -296,9 +304,12 @@ fn properties_are_read() {
         unit.paths("ReadWritePaths"),
         [Path::new("/var/lib/a"), Path::new("/srv/a")]
     );
-    assert_eq!(unit.outside(Path::new("/data/x")), Path::new("/srv/real/x"));
     assert_eq!(
-        unit.state(),
+        unit.host_path(Path::new("/data/x")),
+        Path::new("/srv/real/x")
+    );
+    assert_eq!(
+        unit.state_directories(),
         [
             Path::new("/var/lib/private/a"),
             Path::new("/var/lib/private/b/c")

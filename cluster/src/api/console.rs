@@ -1,30 +1,31 @@
-//! What the console is asked over HTTP, and what it answers. Which request has which, and who may, is declared in `daemon/http/console/mod.rs`.
+//! The request and response types of the console's HTTP API. The routes and their required roles
+//! are declared in `daemon/http/console/mod.rs`.
 
-use super::{Bundle, status};
-use crate::login::{Role, Who};
+use super::{SupportBundle, status};
+use crate::login::{AuthenticatedUser, Role};
 use crate::module::events::Entry;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Nothing is asked.
+/// A request without parameters.
 #[derive(Debug, Deserialize, JsonSchema)]
-pub struct Nothing {}
+pub struct NoParams {}
 
-/// A module, in the path.
+/// A path parameter that names a module.
 #[derive(Debug, Deserialize, JsonSchema)]
-pub struct OfModule {
+pub struct ModuleParam {
     pub module: String,
 }
 
-/// An order to a module, in the path.
+/// Path parameters that name a module and a command.
 #[derive(Debug, Deserialize, JsonSchema)]
-pub struct ToModule {
+pub struct ModuleCommandParams {
     pub module: String,
     pub verb: Verb,
 }
 
-/// What can be ordered, as on the command line.
+/// A module command, named as on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verb {
@@ -40,16 +41,16 @@ pub enum Verb {
     Guard,
 }
 
-/// A user, in the path.
+/// A path parameter that names a user.
 #[derive(Debug, Deserialize, JsonSchema)]
-pub struct OfUser {
+pub struct UserParam {
     pub name: String,
 }
 
-/// A name with its password, or the word of a link.
+/// A user name with its password, or the token of a login link.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct Credentials {
-    /// What follows `#` in a link that `understudy console` made: good once.
+    /// The part after `#` of a link created by `understudy console`. It can be used once.
     pub link: Option<String>,
     #[serde(default)]
     pub name: String,
@@ -57,123 +58,126 @@ pub struct Credentials {
     pub password: String,
 }
 
-/// Who has logged in.
+/// The result of a successful login.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct LoggedIn {
+pub struct LoginResponse {
     pub schema: u32,
     #[serde(flatten)]
-    pub who: Who,
-    /// To be sent as `Authorization: Bearer TOKEN`, to any node.
+    pub who: AuthenticatedUser,
+    /// The token to send as `Authorization: Bearer TOKEN`. It is valid on every node.
     pub token: String,
 }
 
-/// Who one is, and where the other nodes' consoles are: for the day on which this one does not answer.
+/// The current user, and the consoles of the other nodes for use when this one is unavailable.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct Me {
+pub struct CurrentUser {
     pub schema: u32,
     #[serde(flatten)]
-    pub who: Who,
-    /// Who answers.
+    pub who: AuthenticatedUser,
+    /// The responding node.
     pub node: String,
-    /// None on a server that is being set up.
-    pub consoles: Vec<ConsoleAt>,
+    /// The consoles of the cluster. It is empty on a server that is being set up.
+    pub consoles: Vec<NodeConsole>,
 }
 
-/// Of the answering node's certificate.
+/// The fingerprint of the responding node's certificate.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct Fingerprint {
     pub schema: u32,
-    /// SHA-256, as browsers show it.
+    /// The SHA-256 fingerprint, formatted as browsers show it.
     pub fingerprint: String,
 }
 
-/// A node's console.
+/// The URL of a node's console.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct ConsoleAt {
+pub struct NodeConsole {
     pub node: String,
     pub url: String,
 }
 
-/// Which status is known already.
+/// The parameters of a long poll for status changes.
 #[derive(Debug, Deserialize, JsonSchema)]
-pub struct After {
-    /// The `number` of the last answer: this one waits up to 5 s for another status.
+pub struct StatusPoll {
+    /// The `number` of the previous response. The request waits up to 5 s for a different status.
     #[serde(default)]
     pub after: u64,
 }
 
-/// A status, with a number that is another one with each change.
+/// A status with a number that changes whenever the status does.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
-pub struct Newest {
+pub struct StatusUpdate {
     pub number: u64,
-    /// As `understudy status --json`; none where there was no other one in time: ask again.
-    #[serde(serialize_with = "shared")]
+    /// The same object as `understudy status --json`. It is null if the status did not change in
+    /// time; repeat the request.
+    #[serde(serialize_with = "serialize_shared")]
     #[schemars(with = "Option<status::ClusterStatus>")]
     pub status: Option<Arc<status::ClusterStatus>>,
 }
 
-fn shared<S: serde::Serializer>(
+fn serialize_shared<S: serde::Serializer>(
     status: &Option<Arc<status::ClusterStatus>>,
-    to: S,
+    serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    status.as_deref().serialize(to)
+    status.as_deref().serialize(serializer)
 }
 
-/// Which events.
+/// Selects events.
 #[derive(Debug, Deserialize, JsonSchema)]
-pub struct Wanted {
-    /// None: of all.
+pub struct EventQuery {
+    /// The module whose events are returned. If absent, all modules.
     pub module: Option<String>,
-    /// The last so many, at most 500; without it one.
+    /// The number of most recent events, at most 500. The default is one.
     #[serde(default)]
     pub count: u64,
 }
 
-/// What happened on all nodes, oldest first.
+/// The events of all nodes, oldest first.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct Happened {
+pub struct EventList {
     pub schema: u32,
     pub events: Vec<Entry>,
 }
 
-/// From which side.
+/// Selects the source node for the first start.
 #[derive(Debug, Deserialize, JsonSchema)]
-pub struct GoodSide {
-    /// The good one; none: the node that is asked.
+pub struct SourceParam {
+    /// The node that has the good data. If absent, the responding node.
     pub node: Option<String>,
 }
 
-/// The set-up of a server without a daemon is over.
+/// The result of completing the setup of a server that had no daemon.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
-pub struct Started {
+pub struct SetupComplete {
     pub schema: u32,
-    /// Where to go on, behind another certificate. None: this is the witness, which has no console.
+    /// The link to the daemon's console, which uses a different certificate. It is null on a
+    /// witness, which has no console.
     pub link: Option<super::ConsoleLink>,
-    /// False: it was not started by systemd, and ends with `understudy console`.
+    /// Whether the service was started by systemd. If false, it exits together with `understudy
+    /// console`.
     pub at_boot: bool,
 }
 
-/// What gave way, on all nodes.
+/// The conflict copies on all nodes.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct KeptTrees {
+pub struct ConflictCopyList {
     pub schema: u32,
-    pub kept: Vec<fsrepl::node::api::KeptTree>,
+    pub kept: Vec<fsrepl::node::api::ConflictCopyInfo>,
 }
 
-/// What the secondary lacks at this moment.
+/// The current replication lag.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct Lagging {
+pub struct LagResponse {
     pub schema: u32,
-    /// The module has `ack = "fsync"` or `"async"`: no other one has a lag.
+    /// Whether the module uses `ack = "fsync"` or `"async"`. The other modes have no lag.
     pub ahead: bool,
-    /// None unless a node serves in sync, and answers.
+    /// The lag. It is null unless an in-sync primary responds.
     pub lag: Option<fsrepl::node::api::Lag>,
 }
 
-/// A client of a farm.
+/// A parameter that names a client of a farm.
 #[derive(Debug, Deserialize, JsonSchema)]
-pub struct OfClient {
-    /// IP or IP:PORT.
+pub struct ClientParam {
+    /// The client's address, as IP or IP:PORT.
     #[serde(default)]
     pub client: String,
 }
@@ -182,58 +186,63 @@ pub struct OfClient {
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct UserList {
     pub schema: u32,
-    pub users: Vec<Who>,
+    pub users: Vec<AuthenticatedUser>,
 }
 
-/// A user to be added or changed; of one that there is, what is not given stays.
+/// A user to add or update. Omitted fields of an existing user are unchanged.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct NewUser {
     pub name: String,
-    /// Of a new one without it: `viewer`.
+    /// The user's role. The default for a new user is `viewer`.
     pub role: Option<Role>,
-    /// Of 8 characters or more.
+    /// The password, of at least 8 characters.
     pub password: Option<String>,
 }
 
-/// Users were changed.
+/// The result of changing the users.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct UsersChanged {
     pub schema: u32,
-    /// Nodes that are told when they are back.
+    /// The nodes that will be updated when they are reachable again.
     pub unreachable: Vec<String>,
 }
 
-/// A test went out.
+/// The result of sending a test notification.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct Noticed {
+pub struct NotifyTestResponse {
     pub schema: u32,
-    pub told: Vec<Told>,
+    #[serde(rename = "told")]
+    pub results: Vec<ChannelResult>,
 }
 
-/// By one way.
+/// The result for one notification channel.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct Told {
-    pub who: String,
-    /// None: it arrived.
+pub struct ChannelResult {
+    #[serde(rename = "who")]
+    pub channel: String,
+    /// The error, or null if the notification was delivered.
     pub error: Option<String>,
 }
 
-/// The support file of all nodes that answered, without anything secret.
+/// The support bundles of all responding nodes. They contain no secrets.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct Support {
+pub struct SupportResponse {
     pub schema: u32,
-    pub nodes: Vec<Bundle>,
+    pub nodes: Vec<SupportBundle>,
 }
 
-/// Why there is no answer.
+/// An error response.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct Refused {
+pub struct ErrorResponse {
     pub schema: u32,
-    /// What could not be done.
-    pub what: String,
-    pub why: String,
-    /// What to do now.
-    pub cure: String,
-    /// The exit code that the command line would have.
+    /// The operation that failed.
+    #[serde(rename = "what")]
+    pub operation: String,
+    #[serde(rename = "why")]
+    pub reason: String,
+    /// The next step for the operator.
+    #[serde(rename = "cure")]
+    pub hint: String,
+    /// The exit code that the equivalent command would return.
     pub code: u8,
 }

@@ -1,7 +1,10 @@
-//! What a daemon is asked, by the command line of its node and by other nodes' daemons, and what it answers: declared once, matched on
-//! once, in `daemon/operator/mod.rs`. What engines are asked is in `fsrepl::node::api`.
+//! The requests that a daemon accepts from its local command line and from other daemons, and their
+//! responses.
 //!
-//! Changes only add; what an older side does not say has its default.
+//! All requests are declared here and dispatched in `daemon/operator/mod.rs`. Requests to engines
+//! are in `fsrepl::node::api`.
+//!
+//! Changes must only add fields. A field that an older version omits takes its default value.
 
 pub mod console;
 pub mod setup;
@@ -16,165 +19,177 @@ pub use fsrepl::node::api::SCHEMA;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-pub use vip::farm::Whose;
+pub use vip::farm::ClientAssignment;
 
-/// What is asked. Those with an [`Order`] are answered with [`Ordered`].
+/// A request to a daemon. Variants that carry a [`ModuleCommand`] return a [`CommandResponse`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "verb", content = "args", rename_all = "kebab-case")]
 pub enum Request {
-    Start(Order),
-    Stop(Order),
-    /// From a node to each node of a module: the other one stops as well, and nobody takes over.
-    StopAll(Order),
-    Restart(Order),
-    Swap(Order),
-    Promote(Order),
-    /// Failures counted so far are forgotten.
-    Reset(Order),
-    /// Automatic failover, `on` or off.
-    Failover(Order),
-    /// The checks, `on` or off.
-    Checks(Order),
-    /// A farm's server takes no new clients while it is `on`.
-    Drain(Order),
-    /// The directories of a stopped module are covered while it is `on`.
-    Guard(Order),
-    /// [`status::ClusterStatus`], of one module or of all.
+    Start(ModuleCommand),
+    Stop(ModuleCommand),
+    /// Sent between daemons to every node of a module. The other node stops too, so there is no
+    /// failover.
+    StopAll(ModuleCommand),
+    Restart(ModuleCommand),
+    Swap(ModuleCommand),
+    Promote(ModuleCommand),
+    /// Resets the failure counters.
+    Reset(ModuleCommand),
+    /// Enables or disables automatic failover, according to `on`.
+    Failover(ModuleCommand),
+    /// Enables or disables the checks, according to `on`.
+    Checks(ModuleCommand),
+    /// Starts or stops draining a farm server, according to `on`. A drained server accepts no new
+    /// clients.
+    Drain(ModuleCommand),
+    /// Enables or disables the guard mounts that cover a stopped module's directories, according to
+    /// `on`.
+    Guard(ModuleCommand),
+    /// Returns the [`status::ClusterStatus`] of one module or of all modules.
     Status {
         #[serde(default)]
         module: Option<String>,
     },
-    /// [`Forwarded`]
-    Engine(ToEngine),
-    /// The state from before an unfinished resync: [`engine::PutBack`].
-    PutBack {
+    /// Forwards a request to an engine. Returns [`EngineResponse`].
+    Engine(EngineRequest),
+    /// Restores the pre-resync snapshot after an unfinished resync. Returns
+    /// [`engine::RestoreSnapshot`].
+    #[serde(rename = "put-back")]
+    RestoreSnapshot {
         module: String,
         #[serde(default)]
         node: Option<String>,
         #[serde(default)]
         dry_run: bool,
     },
-    /// [`Events`]
-    Log(Log),
-    /// [`Bundle`]
+    /// Reads a module's event log. Returns [`LogResponse`].
+    #[serde(rename = "log")]
+    ReadLog(LogRequest),
+    /// Collects a node's support files. Returns [`SupportBundle`].
     Support {
         #[serde(default)]
         node: Option<String>,
     },
-    /// What each node has before the very first start, `node` (else this one) being the good side: [`Sides`].
-    FirstLook {
+    /// Summarises the data on each node before the first start. `node`, by default the local node,
+    /// is the proposed source. Returns [`FirstStartReport`].
+    #[serde(rename = "first-look")]
+    InspectFirstStart {
         module: String,
         #[serde(default)]
         node: Option<String>,
     },
-    /// What one node has: [`Side`].
-    FirstHere {
+    /// Summarises the data on the local node. Returns [`DataSummary`].
+    #[serde(rename = "first-here")]
+    SummarizeLocalData {
         module: String,
     },
-    /// What one node finds of a module that is not made yet; without `dry_run` it is made, and the services in its way stop: [`setup::Checked`].
+    /// Checks a proposed module on one node. Unless `dry_run` is set, also creates it and stops
+    /// conflicting services. Returns [`setup::ModuleCheckResult`].
     ModulePrepare(setup::NewModule),
-    /// [`Differences`]
+    /// Compares the configuration files with other nodes. Returns [`ConfigDiffResponse`].
     ConfigDiff {
         #[serde(default)]
         node: Option<String>,
     },
-    /// [`Pushed`]
+    /// Copies the configuration to other nodes. Returns [`ConfigPushResponse`].
     ConfigPush {
         #[serde(default)]
         node: Option<String>,
         #[serde(default)]
         dry_run: bool,
     },
-    /// What has to be the same on all nodes and is not: [`Compared`].
+    /// Finds properties that must be equal on all nodes but differ. Returns [`ConfigComparison`].
     ConfigFacts {},
-    /// [`Files`]
+    /// Returns the local configuration files as [`ConfigFiles`].
     ConfigPack {},
-    /// [`Changes`]
+    /// Installs the given configuration files. Returns [`ConfigChanges`].
     ConfigUnpack {
         files: Vec<FileImage>,
     },
-    /// [`crate::config::compare::NodeFacts`]
+    /// Returns the local [`crate::config::compare::NodeFacts`].
     ConfigFactsHere {},
-    /// [`Changes`]
+    /// Reloads the configuration. Returns [`ConfigChanges`].
     Reload {},
-    /// Another server has the name of one that died: [`Replaced`].
+    /// Replaces a failed server with a new one of the same name. Returns [`NodeReplaceResponse`].
     NodeReplace {
         node: String,
         #[serde(default)]
         dry_run: bool,
     },
-    /// The same on one node: [`ReplacedOn`].
+    /// Applies a node replacement on one node. Returns [`NodeReplaceResult`].
     NodeReplaced {
         node: String,
         serial: u32,
     },
-    /// Which server of a farm has this client, as IP or IP:PORT: [`Owners`].
+    /// Looks up the farm server that handles `client`, given as IP or IP:PORT. Returns
+    /// [`ClientOwners`].
     Whose {
         module: String,
         client: String,
     },
-    /// Everything here stops in order: [`Stopped`].
+    /// Cleanly stops all modules on this node. Returns [`ShutdownResponse`].
     Shutdown {},
-    /// A link that lets one browser into the console: [`ConsoleLink`].
+    /// Creates a one-time login link for the console. Returns [`ConsoleLink`].
     Console {},
-    /// The console's users, from the node where they were changed.
+    /// Distributes the console's users from the node on which they were changed.
     Users {
-        /// As JSON.
+        /// The user list as JSON.
         text: String,
     },
-    /// [`Pong`]
+    /// Checks that the daemon responds. Returns [`Pong`].
     Ping {},
 }
 
-/// An order to a module.
+/// The arguments of a command to a module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Order {
-    /// Over HTTP it is in the path.
+pub struct ModuleCommand {
+    /// The module's name. Over HTTP, it is part of the path.
     #[schemars(skip)]
     pub module: String,
-    /// None: where it makes sense.
+    /// The target node. If absent, the daemon selects the applicable nodes.
     pub node: Option<String>,
-    /// Nothing is done: what would follow?
+    /// Reports the consequences without changing anything.
     pub dry_run: bool,
-    /// None: yes.
+    /// The new value of a switch. If absent, it is true.
     pub on: Option<bool>,
-    /// Of a promotion: what may be lost.
+    /// For a promotion, the kind of data loss that the operator accepts.
     pub accept: Option<Accept>,
-    /// Of the very first promotion: whose files give way, whatever they look like.
+    /// For the first promotion, the node whose files are replaced even if they look like the better
+    /// copy.
     pub replace: Option<String>,
 }
 
 impl Request {
-    /// The order in it.
-    pub fn order(&self) -> Option<&Order> {
+    /// Returns the module command in this request, if any.
+    pub fn module_command(&self) -> Option<&ModuleCommand> {
         match self {
-            Request::Start(order)
-            | Request::Stop(order)
-            | Request::StopAll(order)
-            | Request::Restart(order)
-            | Request::Swap(order)
-            | Request::Promote(order)
-            | Request::Reset(order)
-            | Request::Failover(order)
-            | Request::Checks(order)
-            | Request::Drain(order)
-            | Request::Guard(order) => Some(order),
+            Request::Start(command)
+            | Request::Stop(command)
+            | Request::StopAll(command)
+            | Request::Restart(command)
+            | Request::Swap(command)
+            | Request::Promote(command)
+            | Request::Reset(command)
+            | Request::Failover(command)
+            | Request::Checks(command)
+            | Request::Drain(command)
+            | Request::Guard(command) => Some(command),
             _ => None,
         }
     }
 
-    /// The node that has to answer it, where one is named.
+    /// Returns the node that must handle this request, if it names one.
     pub fn node(&self) -> Option<&str> {
         match self {
-            Request::Log(Log { node, .. })
-            | Request::PutBack { node, .. }
+            Request::ReadLog(LogRequest { node, .. })
+            | Request::RestoreSnapshot { node, .. }
             | Request::Support { node } => node.as_deref(),
             _ => None,
         }
     }
 
-    /// As it is said: `start`.
+    /// Returns the command name that the operator uses, such as `start`.
     pub fn verb(&self) -> String {
         serde_json::json!(self)["verb"]
             .as_str()
@@ -184,50 +199,55 @@ impl Request {
     }
 }
 
-/// To an order.
+/// The response to a module command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Ordered {
+pub struct CommandResponse {
     pub schema: u32,
-    /// Who took it.
-    pub nodes: Vec<Follows>,
-    /// Who did not: what could be done is done.
-    pub failed: Option<Missed>,
-    /// Of a mirror's dry run: what follows on both nodes if nothing fails, a sentence a step.
+    /// The nodes that accepted the command.
+    pub nodes: Vec<NodeOutcome>,
+    /// A node on which the command failed. The other nodes have still executed it.
+    pub failed: Option<NodeFailure>,
+    /// For a dry run on a mirror, the expected steps on both nodes if nothing fails, one sentence
+    /// per step.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chain: Vec<String>,
-    /// Where the order takes the service away: for how long it was last time, if that is known, as a sentence.
+    /// If the command interrupts the service, a sentence that states the previous downtime, if
+    /// known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_time: Option<String>,
 }
 
-/// A node that took an order, or would.
+/// A node that accepted a command, or would accept it in a dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Follows {
+pub struct NodeOutcome {
     pub node: String,
-    /// In words.
-    pub follows: String,
-    /// Of a mirror's dry run: what its status would say at once.
+    /// A description of the command's effect on this node.
+    #[serde(rename = "follows")]
+    pub effect: String,
+    /// For a dry run on a mirror, the reason code that the node would report immediately
+    /// afterwards.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason_code: String,
 }
 
-/// A node that did not take an order.
+/// A node on which a command failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Missed {
+pub struct NodeFailure {
     pub node: String,
     pub error: String,
-    /// Which order.
+    /// The name of the command.
     pub verb: String,
 }
 
-/// A question to the engine of a module; of several directories to that of one, if one is named.
+/// A request to a module's engine. For a module with several directories, `directory` selects one
+/// engine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct ToEngine {
+pub struct EngineRequest {
     pub module: String,
-    /// None: where it leads.
+    /// The target node. If absent, the primary.
     #[serde(default)]
     pub node: Option<String>,
     #[serde(default)]
@@ -236,18 +256,19 @@ pub struct ToEngine {
     pub request: engine::Request,
 }
 
-/// An engine's answer.
+/// An engine's response, with the node that produced it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Forwarded<A> {
+pub struct EngineResponse<A> {
     pub schema: u32,
     pub node: String,
     pub answer: A,
 }
 
-/// Events of a module on a node: the last `count`, or those after number `after`, waited for at most `wait_ms`.
+/// A request for a module's events on one node: either the last `count`, or those after number
+/// `after`, waiting at most `wait_ms` for new ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Log {
+pub struct LogRequest {
     pub module: String,
     pub node: Option<String>,
     pub count: Option<u64>,
@@ -255,108 +276,109 @@ pub struct Log {
     pub wait_ms: u64,
 }
 
-/// To [`Request::Log`].
+/// The response to [`Request::ReadLog`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Events {
+pub struct LogResponse {
     pub schema: u32,
-    /// Number of the last one there is.
+    /// The number of the latest event.
     pub position: u64,
     pub events: Vec<Entry>,
 }
 
-/// To [`Request::Support`].
+/// The support files of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Bundle {
+pub struct SupportBundle {
     pub schema: u32,
     pub node: String,
     pub files: Vec<TextFile>,
 }
 
-/// A file, or its end.
+/// The content of a text file, or its tail.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TextFile {
     pub name: String,
     pub text: String,
 }
 
-/// What a node has in a module's directories.
+/// A summary of the data in a module's directories on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Side {
-    /// Files, links and devices, but what is excluded.
+pub struct DataSummary {
+    /// The number of files, symlinks and devices, not counting excluded ones.
     pub files: u64,
-    /// Bytes in them.
+    /// Their total apparent size in bytes.
     pub bytes: u64,
-    /// Bytes that they take.
+    /// The disk space that they use, in bytes.
     pub used_bytes: u64,
-    /// Bytes that are free on the file system of the first directory.
+    /// The free space in bytes on the file system of the first directory.
     pub free_bytes: u64,
-    /// When one of them was changed last (RFC 3339).
+    /// The latest modification time (RFC 3339).
     pub newest: Option<String>,
-    /// Of those that were counted, the newest first; at the console for admins only.
+    /// The most recently modified of the counted files, newest first. The console shows them only
+    /// to administrators.
     #[serde(default)]
-    pub newest_files: Vec<fsrepl::kept::NewestFile>,
-    /// All of it was counted.
+    pub newest_files: Vec<fsrepl::conflict_copy::NewestFile>,
+    /// Whether all files were counted.
     pub complete: bool,
     /// Directories that do not exist.
     #[serde(default)]
     pub missing: Vec<PathBuf>,
 }
 
-/// To [`Request::FirstLook`].
+/// The data on each node before the first start of a module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Sides {
+pub struct FirstStartReport {
     pub schema: u32,
-    /// Named the good side.
+    /// The node that was named as the source.
     pub target: String,
-    /// It would give way.
+    /// The node whose data would be replaced.
     pub other: String,
-    pub sides: Vec<SideOf>,
-    /// Why the target looks like the wrong one.
-    pub doubt: Option<Doubt>,
+    pub sides: Vec<NodeDataSummary>,
+    /// Set if the source appears to be the wrong choice.
+    pub doubt: Option<SourceWarning>,
 }
 
-/// One node's side, or why it is not known.
+/// The data summary of one node, or the error that prevented it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct SideOf {
+pub struct NodeDataSummary {
     pub node: String,
     #[serde(flatten)]
-    pub has: Option<Side>,
+    pub has: Option<DataSummary>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// Why a side looks like the wrong one.
+/// The reason why the chosen source appears to be wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Doubt {
+pub struct SourceWarning {
     pub reason: String,
-    /// Stable.
+    /// The stable reason code.
     pub reason_code: String,
 }
 
-/// A node that could not be asked.
+/// A node that could not be queried.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Away {
+pub struct UnreachableNode {
     pub node: String,
     pub error: String,
 }
 
-/// To [`Request::ConfigDiff`].
+/// The configuration differences between this node and the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Differences {
+pub struct ConfigDiffResponse {
     pub schema: u32,
-    pub nodes: Vec<DifferenceTo>,
+    pub nodes: Vec<NodeConfigDiff>,
 }
 
-/// What differs from this node's files on another one.
+/// The differences between another node's configuration files and the local ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct DifferenceTo {
+pub struct NodeConfigDiff {
     pub node: String,
     pub diff: Diff,
 }
 
-/// As text, empty where nothing differs.
+/// A textual diff, which is empty if nothing differs, or the error that prevented the comparison.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Diff {
@@ -364,120 +386,121 @@ pub enum Diff {
     Unknown { error: String },
 }
 
-/// To [`Request::ConfigPush`].
+/// The response to [`Request::ConfigPush`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pushed {
+pub struct ConfigPushResponse {
     pub schema: u32,
-    /// None: nothing was done.
-    pub here: Option<Changes>,
-    pub nodes: Vec<PushedTo>,
+    /// The changes applied on the local node, or `None` if nothing was applied.
+    pub here: Option<ConfigChanges>,
+    pub nodes: Vec<NodePushResult>,
 }
 
-/// To one node.
+/// The result of a push to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PushedTo {
+pub struct NodePushResult {
     pub node: String,
-    pub answer: Taken,
+    pub answer: PushOutcome,
 }
 
-/// What came of a push.
+/// The outcome of a push.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Taken {
-    /// Nothing was done: what differs.
+pub enum PushOutcome {
+    /// The diff of a dry run. Nothing was changed.
     Differs(String),
-    Changed(Changes),
+    Changed(ConfigChanges),
 }
 
-/// What a node has taken in.
+/// The configuration changes that a node has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Changes {
+pub struct ConfigChanges {
     pub schema: u32,
-    pub changes: Vec<Change>,
+    pub changes: Vec<ConfigChange>,
 }
 
-/// Of one file or folder.
+/// A change to one file or directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct ConfigChange {
     pub file: String,
     pub change: String,
 }
 
-/// To [`Request::ConfigPack`].
+/// The response to [`Request::ConfigPack`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Files {
+pub struct ConfigFiles {
     pub schema: u32,
     pub files: Vec<FileImage>,
 }
 
-/// To [`Request::ConfigFacts`].
+/// The response to [`Request::ConfigFacts`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Compared {
+pub struct ConfigComparison {
     pub schema: u32,
     pub findings: Vec<ConfigFinding>,
-    pub unreachable: Vec<Away>,
+    pub unreachable: Vec<UnreachableNode>,
 }
 
-/// To [`Request::NodeReplace`].
+/// The response to [`Request::NodeReplace`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Replaced {
+pub struct NodeReplaceResponse {
     pub schema: u32,
     pub node: String,
-    /// Number of its next server.
+    /// The serial number of the node's new server.
     pub serial: u32,
     pub dry_run: bool,
-    pub nodes: Vec<ReplacedOn>,
-    /// Nodes that were not told.
+    pub nodes: Vec<NodeReplaceResult>,
+    /// The nodes that could not be informed.
     pub unreachable: Vec<String>,
 }
 
-/// A node that refuses the former server from now on.
+/// A node that rejects the previous server from now on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReplacedOn {
+pub struct NodeReplaceResult {
     pub node: String,
-    /// Mirrors that it has with the replaced one.
+    /// The mirror modules that this node shares with the replaced one.
     pub modules: Vec<String>,
 }
 
-/// To [`Request::Whose`].
+/// The farm servers that handle a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Owners {
+pub struct ClientOwners {
     pub schema: u32,
     pub client: String,
-    pub rules: Vec<Whose>,
+    pub rules: Vec<ClientAssignment>,
 }
 
-/// To [`Request::Shutdown`].
+/// The response to [`Request::Shutdown`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stopped {
+pub struct ShutdownResponse {
     pub schema: u32,
-    /// So many modules.
+    /// The number of modules that were stopped.
     pub stopped: usize,
 }
 
-/// To [`Request::Console`].
+/// A one-time login link for the console.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConsoleLink {
     pub schema: u32,
-    /// Good once, for ten minutes.
+    /// The URL, which can be used once within ten minutes.
     pub url: String,
-    /// SHA-256 of the certificate that the browser will show.
+    /// The SHA-256 fingerprint of the certificate that the browser will show.
     pub fingerprint: String,
-    /// Where the authority's certificate is, to be imported once for all nodes; empty on a server that is being set up.
+    /// The location of the CA certificate, which can be imported once for all nodes. It is empty on
+    /// a server that is being set up.
     pub authority: String,
 }
 
-/// To [`Request::Ping`].
+/// The response to [`Request::Ping`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pong {
     pub schema: u32,
     pub node: String,
     pub version: String,
     pub pid: u32,
-    /// Of the `cluster.toml` that it runs.
+    /// The digest of the `cluster.toml` that the daemon has loaded.
     pub config_digest: String,
 }
 
@@ -486,27 +509,27 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Daemons of the version before write them like that.
+    /// Daemons of the previous version use this encoding.
     #[test]
-    fn requests_are_the_lines_they_were() {
-        let order = Order {
+    fn request_encoding_is_backward_compatible() {
+        let command = ModuleCommand {
             module: "pg".into(),
             node: Some("a".into()),
             accept: Some(Accept::First),
-            ..Order::default()
+            ..ModuleCommand::default()
         };
-        let said = json!(Request::Promote(order));
+        let encoded = json!(Request::Promote(command));
         assert_eq!(
             (
-                &said["verb"],
-                &said["args"]["module"],
-                &said["args"]["accept"]
+                &encoded["verb"],
+                &encoded["args"]["module"],
+                &encoded["args"]["accept"]
             ),
             (&json!("promote"), &json!("pg"), &json!("first"))
         );
-        let asked = json!({ "schema": 1, "verb": "engine", "args": { "module": "pg", "node": null, "directory": null, "verb": "sync", "args": null } });
-        let Request::Engine(to) = fsrepl::node::control::parse(asked).unwrap() else {
-            panic!("a question to an engine")
+        let line = json!({ "schema": 1, "verb": "engine", "args": { "module": "pg", "node": null, "directory": null, "verb": "sync", "args": null } });
+        let Request::Engine(to) = fsrepl::node::control::parse(line).unwrap() else {
+            panic!("expected an engine request")
         };
         assert_eq!(
             (to.module.as_str(), to.request),

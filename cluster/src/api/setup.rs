@@ -1,4 +1,4 @@
-//! What the console's set-up is asked, and what it answers.
+//! The request and response types of the console's setup wizard.
 
 use crate::config::check::Severity;
 use crate::templates::{Template, Values};
@@ -6,32 +6,32 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// How far a server is that has no daemon yet.
+/// The setup progress of a server that has no daemon yet.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
-pub struct Progress {
+pub struct SetupProgress {
     pub schema: u32,
     pub step: Step,
-    /// While somebody is waited for.
+    /// The open invitation, while the server waits for a machine to join.
     pub invitation: Option<Invitation>,
-    /// What went wrong with the last invitation.
+    /// The error of the last invitation, if it failed.
     pub trouble: Option<String>,
 }
 
-/// What is to be done next.
+/// The next setup step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Step {
-    /// Make a cluster, or join one.
+    /// Create a cluster or join one.
     #[default]
     Server,
-    /// Invite the witness; or the other server, and go without.
+    /// Invite the witness, or skip it and invite the other server.
     Witness,
     /// Invite the other server.
     Other,
     Start,
 }
 
-/// Good for one machine and ten minutes.
+/// An invitation, which is valid for one machine and for ten minutes.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Invitation {
     pub witness: bool,
@@ -39,84 +39,87 @@ pub struct Invitation {
     pub code: String,
 }
 
-/// As `understudy init`.
+/// The parameters of a new cluster, as for `understudy init`.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct NewCluster {
     pub name: String,
     /// This server's name.
     pub node: String,
-    /// This server's, in the order of networks.
+    /// This server's addresses, one per network, in order.
     pub addresses: Vec<IpAddr>,
 }
 
-/// As `understudy invite`.
+/// The parameters of an invitation, as for `understudy invite`.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct Invite {
     #[serde(default)]
     pub witness: bool,
 }
 
-/// As `understudy join`.
+/// The parameters for joining a cluster, as for `understudy join`.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct Join {
-    /// The server that invites: IP or IP:PORT.
+    /// The inviting server, as IP or IP:PORT.
     pub to: String,
     pub code: String,
-    /// This server's name; none: the machine's.
+    /// This server's name. The default is the host name.
     pub node: Option<String>,
 }
 
-/// The ready modules.
+/// The available module templates.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct Templates {
     pub schema: u32,
     pub templates: &'static [Template],
 }
 
-/// As `understudy module create`, `config check` on each node, and `config push`.
+/// A module to create. This combines `understudy module create`, `config check` on each node, and
+/// `config push`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NewModule {
     pub name: String,
     pub template: String,
-    /// By the template's keys.
+    /// The values for the template's keys.
     #[serde(default)]
     pub values: Values,
-    /// It is only checked.
+    /// Only checks the module, without creating it.
     #[serde(default)]
     pub dry_run: bool,
-    /// The `services` of a dry run, which may be stopped and disabled. Where there is another one, nothing is done.
+    /// The services that may be stopped and disabled, from the `services` of a dry run. If any
+    /// other service conflicts, nothing is changed.
     #[serde(default)]
-    pub stop: Vec<ServiceOn>,
+    pub stop: Vec<NodeService>,
 }
 
-/// What was found of a new module.
+/// The result of checking a new module.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Checked {
+pub struct ModuleCheckResult {
     pub schema: u32,
-    /// Those that were given, and those that were found out.
+    /// The template values, both given and detected.
     pub values: Values,
     pub findings: Vec<FieldFinding>,
-    /// They run the application now, and have to leave that to the module.
-    pub services: Vec<ServiceOn>,
-    /// Between daemons only: of a node that the module runs on.
+    /// The services that currently run the application and must be stopped so that the module can
+    /// manage it.
+    pub services: Vec<NodeService>,
+    /// The facts of a node that runs the module. They are exchanged only between daemons.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
     pub facts: Option<crate::config::compare::NodeFacts>,
 }
 
-/// A unit of systemd on a node.
+/// A systemd unit on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ServiceOn {
+pub struct NodeService {
     pub node: String,
     pub unit: String,
 }
 
-/// One of severity `error` keeps the module from being made.
+/// A finding about a new module. One with severity `error` prevents its creation.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct FieldFinding {
     pub severity: Severity,
     pub node: String,
-    /// The template's key whose value it speaks of.
+    /// The template key that the finding refers to.
     pub key: Option<String>,
     pub text: String,
 }

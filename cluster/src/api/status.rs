@@ -1,9 +1,11 @@
-//! `status`: what the daemon says, judges and shows, and what every reader of its JSON gets. Unknown keys are passed over, missing
-//! ones have their default: a daemon may be of another version.
+//! The JSON model of `status`, shared by the daemon and all clients.
+//!
+//! Unknown keys are ignored and missing keys take their default values, because the daemon may be
+//! of a different version.
 
-use crate::failover::{Readiness, Trouble};
-use fsrepl::kept::consistent::Shown;
-use fsrepl::node::api::{Directory, KeptTree, Lag, Resync};
+use crate::failover::{LastFailure, Readiness};
+use fsrepl::conflict_copy::snapshot::SnapshotStatus;
+use fsrepl::node::api::{ConflictCopyInfo, Directory, Lag, Resync};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
@@ -13,23 +15,24 @@ use std::path::PathBuf;
 use uuid::Uuid;
 use vip::farm::FarmStatus;
 
-/// How bad. The order counts: the worst is the greatest.
+/// The severity of a health summary or finding. Worse levels compare as greater.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
-    /// As it should be.
+    /// Everything is working.
     Ok,
-    /// The service runs; something that protects it is missing, or an operator has switched it off.
+    /// The service is running, but one of its protections is missing or was disabled by an
+    /// operator.
     Warning,
-    /// Nobody serves.
+    /// No node is providing the service.
     Critical,
 }
 
 impl Level {
-    /// As monitoring systems say it.
-    pub fn word(self) -> &'static str {
+    /// Returns the name that monitoring systems use.
+    pub fn as_str(self) -> &'static str {
         match self {
             Level::Ok => "OK",
             Level::Warning => "WARNING",
@@ -38,66 +41,69 @@ impl Level {
     }
 }
 
-/// What a module has come to, in words for people.
+/// The human-readable health summary of a module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Verdict {
+pub struct HealthSummary {
     pub level: Level,
-    /// Stable.
+    /// The stable reason code.
     pub code: String,
-    /// What happened.
-    pub what: String,
-    /// Whether anything is lost; empty where there is nothing to say, or nobody knows.
+    /// The current situation.
+    #[serde(rename = "what")]
+    pub situation: String,
+    /// Whether data was lost. It is empty if this does not apply or is unknown.
     pub lost: String,
-    /// What to do now, with the command; empty: nothing.
-    pub todo: String,
+    /// The next step, including the command. It is empty if no action is needed.
+    #[serde(rename = "todo")]
+    pub next_step: String,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for HealthSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let said: Vec<&str> = [&self.what, &self.lost, &self.todo]
+        let parts: Vec<&str> = [&self.situation, &self.lost, &self.next_step]
             .into_iter()
             .map(String::as_str)
             .filter(|text| !text.is_empty())
             .collect();
-        f.write_str(&said.join(" "))
+        f.write_str(&parts.join(" "))
     }
 }
 
-/// One thing to look at, beside what the verdicts say.
+/// An issue that needs attention, in addition to the health summaries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Finding {
-    /// How bad; `ok` is for what somebody should know and monitoring systems need not.
+    /// The severity. `ok` marks information for operators that monitoring systems can ignore.
     pub level: Level,
-    /// Stable.
+    /// The stable reason code.
     pub code: String,
-    /// Of which module; empty: of the nodes.
+    /// The affected module. It is empty if the finding concerns the nodes.
     pub module: String,
-    /// What, and what to do.
+    /// The issue and the next step.
     pub text: String,
 }
 
-/// All of it.
+/// The status of the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Cluster")]
 pub struct ClusterStatus {
     pub schema: u32,
-    /// Its name.
+    /// The name of the cluster.
     pub cluster: String,
-    /// Who answers.
+    /// The responding node.
     pub node: String,
     pub version: String,
     pub config_digest: String,
     pub modules: Vec<ModuleStatus>,
     pub nodes: Vec<NodeStatus>,
     pub quorum: QuorumStatus,
-    /// What is not as it should be; none of a daemon that is older than this.
-    pub to_look_at: Option<Vec<Finding>>,
-    /// What the answering node finds wrong with itself.
+    /// The issues that need attention. Older daemons omit this field.
+    #[serde(rename = "to_look_at")]
+    pub findings: Option<Vec<Finding>>,
+    /// The problems that the responding node has detected locally.
     pub warnings: Vec<Warning>,
 }
 
-/// What the daemon wants looked at, in its words.
+/// A problem that a daemon has detected on its own node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Warning {
@@ -107,15 +113,18 @@ pub struct Warning {
     pub path: Option<PathBuf>,
 }
 
-/// Who decides between isolated nodes.
+/// The quorum, which arbitrates between isolated nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Quorum")]
 pub struct QuorumStatus {
     pub kind: String,
-    pub words: String,
-    /// Written in the configuration, also where it is none; what is not told is not doubted.
-    pub meant: Option<bool>,
+    #[serde(rename = "words")]
+    pub description: String,
+    /// Whether a quorum (including `kind = "none"`) or a fence agent is configured explicitly. If
+    /// absent, no warning is raised.
+    #[serde(rename = "meant")]
+    pub is_explicit: Option<bool>,
 }
 
 /// A node of the cluster.
@@ -130,162 +139,171 @@ pub struct NodeStatus {
     pub networks: Vec<NetworkStatus>,
 }
 
-/// One network to it.
+/// The state of one network path to a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Network")]
 pub struct NetworkStatus {
     pub network: u64,
-    /// `up`, or what it is instead.
+    /// `up`, or the name of the failure state.
     pub state: String,
     pub silence_seconds: f64,
 }
 
-/// A module.
+/// The status of a module.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Module")]
 pub struct ModuleStatus {
     pub name: String,
-    /// `mirror`, `farm`, `service`.
+    /// `mirror`, `farm` or `service`.
     pub kind: String,
-    /// Who answers.
+    /// The responding node.
     pub node: String,
-    /// What it is there.
+    /// The module's state on the responding node.
     #[serde(flatten)]
-    pub here: Standing,
-    pub nodes: Vec<OnNode>,
+    pub local: ModuleState,
+    pub nodes: Vec<ModuleOnNode>,
     pub resync: Option<Resync>,
     pub can_fail_over: CanFailOver,
-    #[serde(deserialize_with = "none_is_empty")]
+    #[serde(deserialize_with = "null_as_empty")]
     pub virtual_ips: Vec<Address>,
-    #[serde(deserialize_with = "none_is_empty")]
-    pub kept: Vec<KeptTree>,
-    /// The state from before a resync, of the answering node.
-    pub consistent: Option<Shown>,
+    #[serde(deserialize_with = "null_as_empty")]
+    pub kept: Vec<ConflictCopyInfo>,
+    /// The pre-resync snapshot of the responding node.
+    pub consistent: Option<SnapshotStatus>,
     /// The pre-resync snapshot of the other node, while it is being resynchronised.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub peer_consistent: Option<Shown>,
+    pub peer_consistent: Option<SnapshotStatus>,
     /// The data of the responding node is outdated and only guaranteed to hold flushed writes.
     pub crash_consistent: bool,
-    /// Of the node that serves, and those that fail on the answering one; all of that one where nobody serves.
-    #[serde(deserialize_with = "none_is_empty")]
+    /// The checks of the serving node, plus the failing checks of the responding node. If no node
+    /// is serving, all checks of the responding node.
+    #[serde(deserialize_with = "null_as_empty")]
     pub checks: Vec<CheckStatus>,
-    /// Automatic failover is on.
+    /// Whether automatic failover is enabled.
     pub failover: bool,
     pub checks_on: bool,
     pub directories: Vec<PathBuf>,
-    /// Of several.
+    /// The state of each directory, if the module has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub directory_states: Vec<Directory>,
-    /// With `ack = "fsync"` and `"async"`, of the node that serves in sync, when it is asked itself.
+    /// The replication lag with `ack = "fsync"` or `"async"`. Only an in-sync primary reports it,
+    /// and only in its own response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag: Option<Lag>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub farm: Option<FarmOnNode>,
-    /// When it was last known to be served, while nobody does.
+    /// While no node is serving, the last time at which the module was known to be served.
     pub served_until: Option<String>,
-    /// In words for people; none of a daemon that is older than this.
-    pub verdict: Option<Verdict>,
+    /// The health summary. Older daemons omit this field.
+    pub verdict: Option<HealthSummary>,
 }
 
-/// What a module is on a node, in that node's own words.
+/// The state of a module on one node, as reported by that node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Standing {
-    /// The contract's word.
+pub struct ModuleState {
+    /// The state name: `STOP`, `WAIT`, `ALONE`, `PRIM`, `SECOND` or `UP`.
     pub state: String,
     pub readiness: Readiness,
     pub reason: String,
-    /// Stable.
+    /// The stable reason code.
     pub reason_code: String,
-    /// RFC 3339.
+    /// When this state was entered (RFC 3339).
     pub since: Option<String>,
-    /// What is known of the data; empty where there is none.
+    /// The data state. It is empty if the node has no data.
     pub data: Option<String>,
-    /// Of the data.
+    /// The data generation.
     pub generation: Option<Uuid>,
-    /// Where the machine is: for those who look closer.
+    /// The phase of the state machine, for diagnosis.
     pub phase: String,
-    /// What went wrong last and is not cured.
-    pub trouble: Option<Trouble>,
-    /// The application's own words about it.
-    pub said: Option<String>,
-    /// Its engine is connected with the other one.
+    /// The last failure that has not been resolved.
+    pub trouble: Option<LastFailure>,
+    /// The application's own output about that failure.
+    #[serde(rename = "said")]
+    pub application_output: Option<String>,
+    /// Whether the engine is connected to the peer's engine.
     pub session: Option<bool>,
     /// The transport of the replication stream on this node, while its engine is connected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transport: Option<fsrepl::transport::TransportStatus>,
-    /// With `ack = "fsync"` and `"async"`, while it lasts.
+    /// With `ack = "fsync"` or `"async"`, the lag while replication is congested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub congestion: Option<Lag>,
     /// On a primary, the number of differences that the last verify found and did not repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unrepaired_differences: Option<u64>,
-    /// Since when it serves there.
+    /// When and how the service started on this node.
     pub service: Option<Service>,
-    /// What its clients would not reach from there, while the other node serves.
+    /// While the other node is serving, the resources that clients would not reach if this node
+    /// took over.
     pub unreached: Vec<String>,
-    /// Of the program that its engines run; empty: there are none, or nobody knows.
+    /// The program version of the running engines. It is empty if there are none or the version is
+    /// unknown.
     pub engine_version: String,
-    /// That is from before an upgrade.
+    /// Whether the engines still run the version from before an upgrade.
     pub engine_outdated: bool,
 }
 
-/// A module on a node, as the answering node knows it.
+/// The state of a module on one node, as known to the responding node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct OnNode {
+pub struct ModuleOnNode {
     pub node: String,
-    /// What it said last; read through this struct.
+    /// The state that the node last reported. It is accessible through `Deref`.
     #[serde(flatten)]
-    pub said_last: Standing,
+    pub last_reported: ModuleState,
     pub reachable: bool,
-    /// It was heard, and is not any more.
+    /// When a previously reachable node became unreachable.
     pub silent_since: Option<String>,
     pub version: Option<String>,
     pub config_digest: Option<String>,
-    /// What both nodes must have alike and is not replicated. Made of files that not everybody may read: it is compared, never shown.
+    /// Values that are not replicated but must be equal on both nodes. They derive from files with
+    /// restricted access, so they are compared but never shown.
     #[serde(skip_serializing)]
-    pub alike: BTreeMap<String, String>,
+    #[serde(rename = "alike")]
+    pub drift_digests: BTreeMap<String, String>,
 }
 
-impl Deref for OnNode {
-    type Target = Standing;
+impl Deref for ModuleOnNode {
+    type Target = ModuleState;
 
-    fn deref(&self) -> &Standing {
-        &self.said_last
+    fn deref(&self) -> &ModuleState {
+        &self.last_reported
     }
 }
 
-impl DerefMut for OnNode {
-    fn deref_mut(&mut self) -> &mut Standing {
-        &mut self.said_last
+impl DerefMut for ModuleOnNode {
+    fn deref_mut(&mut self) -> &mut ModuleState {
+        &mut self.last_reported
     }
 }
 
-/// A farm as the answering node sees it.
+/// The state of a farm, as seen by the responding node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Farm")]
 pub struct FarmOnNode {
     pub runs: bool,
     pub trouble: Option<String>,
-    /// The answering node takes no new clients.
+    /// Whether the responding node is drained and accepts no new clients.
     pub drained: bool,
     pub map: Option<FarmStatus>,
 }
 
-/// How the service on a node began.
+/// Describes the start of the service on a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Service {
-    /// RFC 3339; empty: nobody knows.
+    /// The start time (RFC 3339). It is empty if unknown.
     pub since: String,
-    /// Nobody had served for so long.
-    pub away_seconds: Option<f64>,
-    /// Everything acknowledged was there.
-    pub whole: Option<bool>,
+    /// The downtime before this start, in seconds.
+    #[serde(rename = "away_seconds")]
+    pub downtime_seconds: Option<f64>,
+    /// Whether the node had every acknowledged write.
+    #[serde(rename = "whole")]
+    pub had_all_acked_writes: Option<bool>,
 }
 
 /// Whether the other node could take over.
@@ -298,10 +316,10 @@ pub struct CanFailOver {
 }
 
 impl CanFailOver {
-    /// The code of a secondary that would be granted nothing.
-    pub const CANNOT_ASK: &str = "cannot_ask";
+    /// The reason code of a secondary that could not obtain a grant.
+    pub const CANNOT_REQUEST: &str = "cannot_ask";
 
-    /// Not now.
+    /// Creates a result stating that failover is not possible now.
     pub fn no(reason: &str, code: &str) -> CanFailOver {
         CanFailOver {
             now: false,
@@ -310,7 +328,7 @@ impl CanFailOver {
         }
     }
 
-    /// At once.
+    /// Creates a result stating that failover is possible now.
     pub fn yes(reason: &str, code: &str) -> CanFailOver {
         CanFailOver {
             now: true,
@@ -319,106 +337,110 @@ impl CanFailOver {
     }
 }
 
-/// A virtual address.
+/// A virtual IP address.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Address {
     pub name: String,
-    /// With its prefix.
+    /// The address with its prefix length.
     pub address: String,
     pub interface: Option<String>,
-    /// A script moves it.
+    /// Whether a script moves the address.
     pub script: bool,
-    /// Where it is.
+    /// The node that currently holds the address.
     pub node: Option<String>,
 }
 
-/// A check's result.
+/// The result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Check")]
 pub struct CheckStatus {
     pub name: String,
-    /// None: it has not run.
+    /// Whether the check passed. It is null if the check has not run.
     pub ok: Option<bool>,
     pub since: Option<String>,
     pub output: Option<String>,
-    /// Where it ran; none: on the node that answers.
+    /// The node on which the check ran. If absent, the responding node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-fn none_is_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     value: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(value)?.unwrap_or_default())
 }
 
 impl ClusterStatus {
-    /// An engine of one of the modules: it is named after the module, of several directories with the directory's name behind
-    /// a colon. The daemon speaks for them.
-    pub fn owns(&self, engine: &str) -> bool {
+    /// Returns true if `engine` belongs to one of the modules and is therefore managed by the
+    /// daemon.
+    ///
+    /// An engine is named `MODULE`, or `MODULE:DIRECTORY` if the module has several directories.
+    pub fn manages_engine(&self, engine: &str) -> bool {
         engine
             .split(':')
             .next()
             .is_some_and(|name| self.module(name).is_some())
     }
 
-    /// A module by its name.
+    /// Returns the module with the given name.
     pub fn module(&self, name: &str) -> Option<&ModuleStatus> {
         self.modules.iter().find(|module| module.name == name)
     }
 }
 
 impl ModuleStatus {
-    /// What it is on a node.
-    pub fn on(&self, node: &str) -> Option<&OnNode> {
-        self.nodes.iter().find(|on| on.node == node)
+    /// Returns the module's state on `node`.
+    pub fn on_node(&self, node: &str) -> Option<&ModuleOnNode> {
+        self.nodes.iter().find(|entry| entry.node == node)
     }
 
-    /// Where it serves, ready or about to be.
-    pub fn leader(&self) -> Option<&OnNode> {
-        self.nodes.iter().find(|on| on.leads())
+    /// Returns the node that is serving or is about to serve.
+    pub fn primary(&self) -> Option<&ModuleOnNode> {
+        self.nodes.iter().find(|entry| entry.is_primary())
     }
 
-    /// The node that is not the named one, of a mirror's two.
-    pub fn other(&self, node: &str) -> Option<&OnNode> {
-        self.nodes.iter().find(|on| on.node != node)
+    /// Returns the other node of a mirror.
+    pub fn other_node(&self, node: &str) -> Option<&ModuleOnNode> {
+        self.nodes.iter().find(|entry| entry.node != node)
     }
 
-    /// Nobody has a copy yet: the good side is still to be named.
+    /// Returns true for a mirror that has no replica yet, so that the source of the first sync must
+    /// still be chosen.
     pub fn is_new(&self) -> bool {
         self.is_mirror()
             && self
                 .nodes
                 .iter()
-                .all(|on| on.data.as_deref().is_none_or(str::is_empty))
+                .all(|entry| entry.data.as_deref().is_none_or(str::is_empty))
     }
 
-    /// The replicas of a mirror, or the servers of a farm.
+    /// Returns true if the module is a mirror.
     pub fn is_mirror(&self) -> bool {
         self.kind == "mirror"
     }
 }
 
-impl OnNode {
-    /// As it should be.
+impl ModuleOnNode {
+    /// Returns true if the module is ready on this node.
     pub fn is_ready(&self) -> bool {
         self.readiness == Readiness::Ready
     }
 
-    /// On the way somewhere.
-    pub fn is_moving(&self) -> bool {
+    /// Returns true if the module is in a transition on this node.
+    pub fn is_in_transition(&self) -> bool {
         self.readiness == Readiness::Transient
     }
 
-    /// Primary, or a server that is up. A node that is not heard may be anything.
-    pub fn leads(&self) -> bool {
+    /// Returns true for a primary or a running server. An unreachable node never counts, because
+    /// its state is unknown.
+    pub fn is_primary(&self) -> bool {
         self.reachable && matches!(self.state.as_str(), "PRIM" | "ALONE" | "UP")
     }
 
-    /// It stopped by itself: no operator wanted that.
-    pub fn gave_up(&self) -> bool {
+    /// Returns true if the module stopped on its own rather than by an operator's command.
+    pub fn has_given_up(&self) -> bool {
         self.reachable
             && self.state == "STOP"
             && matches!(
@@ -427,8 +449,8 @@ impl OnNode {
             )
     }
 
-    /// The application can be used there.
-    pub fn serves(&self) -> bool {
-        self.leads() && self.is_ready()
+    /// Returns true if the application is available on this node.
+    pub fn is_serving(&self) -> bool {
+        self.is_primary() && self.is_ready()
     }
 }

@@ -1,6 +1,7 @@
-//! Everything about this machine that would be found out only when a module starts here, or worse, when it has to.
+//! Checks this machine for problems that would otherwise appear only when a module starts here, or
+//! during a failover.
 
-use super::system::{self, Held, Interface};
+use super::system::{self, Interface, PortUsage};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::quorum::fence::longest_suspension;
 use fsrepl::wire::keys::KeyRing;
@@ -12,13 +13,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Worth knowing.
+    /// Information only.
     Note,
     /// Something may not work as intended.
     Warning,
@@ -26,17 +27,18 @@ pub enum Severity {
     Error,
 }
 
-/// One thing that was found.
+/// One result of a configuration check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigFinding {
-    /// How bad.
+    /// The severity.
     pub severity: Severity,
-    /// What it is about: `cluster`, `node NAME` or `module NAME`.
+    /// The subject: `cluster`, `node NAME` or `module NAME`.
     pub subject: String,
-    /// What was found.
+    /// The problem.
     pub text: String,
-    /// What to do.
-    pub cure: String,
+    /// The next step for the operator.
+    #[serde(rename = "cure")]
+    pub hint: String,
 }
 
 impl fmt::Display for ConfigFinding {
@@ -47,15 +49,15 @@ impl fmt::Display for ConfigFinding {
             Severity::Error => "error",
         };
         write!(f, "{severity}: {}: {}", self.subject, self.text)?;
-        if self.cure.is_empty() {
+        if self.hint.is_empty() {
             Ok(())
         } else {
-            write!(f, "; {}", self.cure)
+            write!(f, "; {}", self.hint)
         }
     }
 }
 
-/// Collects what concerns one subject.
+/// Collects the findings for one subject.
 pub(super) struct ConfigFindings<'a> {
     pub(super) subject: String,
     pub(super) all: &'a mut Vec<ConfigFinding>,
@@ -66,23 +68,23 @@ impl ConfigFindings<'_> {
         &mut self,
         severity: Severity,
         text: impl Into<String>,
-        cure: impl Into<String>,
+        hint: impl Into<String>,
     ) {
         self.all.push(ConfigFinding {
             severity,
             subject: self.subject.clone(),
             text: text.into(),
-            cure: cure.into(),
+            hint: hint.into(),
         });
     }
 
-    fn error(&mut self, text: impl Into<String>, cure: impl Into<String>) {
-        self.add(Severity::Error, text, cure);
+    fn error(&mut self, text: impl Into<String>, hint: impl Into<String>) {
+        self.add(Severity::Error, text, hint);
     }
 }
 
-/// The nodes whose addresses this machine has: one on a machine that runs one node.
-pub fn nodes_here(cluster: &Cluster) -> Vec<&NodeConfig> {
+/// Returns the nodes whose addresses are configured on this machine. Normally there is one.
+pub fn local_nodes(cluster: &Cluster) -> Vec<&NodeConfig> {
     cluster
         .nodes
         .iter()
@@ -94,26 +96,28 @@ pub fn nodes_here(cluster: &Cluster) -> Vec<&NodeConfig> {
         .collect()
 }
 
-/// Length of the prefix of the network that the address is in, if this machine is in it.
+/// Returns the prefix length of the local network that contains `address`, if there is one.
 pub fn prefix_of(address: IpAddr) -> Option<u8> {
     system::interfaces()
         .iter()
-        .filter(|interface| interface.reaches(address))
+        .filter(|interface| interface.contains(address))
         .map(|interface| interface.prefix)
         .max()
 }
 
-/// What is wrong on this machine, being `node`, with the cluster and the modules that run here. Reads and binds; changes
-/// nothing. Directories that a running engine has mounted count as sound: it has looked at them.
+/// Checks this machine as `node`, for the cluster and for the modules that run on it.
+///
+/// The checks read files and bind ports, but change nothing. A directory that a running engine has
+/// mounted counts as valid, because the engine has already checked it.
 pub fn check_local(cluster: &Cluster, modules: &[Module], node: &NodeConfig) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
     let mut findings = ConfigFindings {
         subject: format!("node {}", node.name),
         all: &mut all,
     };
-    keys(cluster, &mut findings);
-    addresses(cluster, node, &mut findings);
-    commands(cluster, &mut findings);
+    check_keys(cluster, &mut findings);
+    check_addresses(cluster, node, &mut findings);
+    check_commands(cluster, &mut findings);
     check_fence_times(cluster, &mut findings);
     all.extend(
         modules
@@ -124,24 +128,24 @@ pub fn check_local(cluster: &Cluster, modules: &[Module], node: &NodeConfig) -> 
     all
 }
 
-/// The same of one module that runs here.
+/// Checks this machine for one module that runs on it.
 pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
     let mut findings = ConfigFindings {
         subject: format!("module {}", module.name),
         all: &mut all,
     };
-    directories(module, &mut findings);
-    virtual_ips(module, &system::interfaces(), &mut findings);
-    application(module, &mut findings);
+    check_directories(module, &mut findings);
+    check_virtual_ips(module, &system::interfaces(), &mut findings);
+    check_application(module, &mut findings);
     all
 }
 
-fn keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+fn check_keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     if let Err(error) = KeyRing::load(&cluster.key_file) {
         findings.error(
             error.to_string(),
-            "make it with `understudy keygen`, or copy it from another node",
+            "create it with `understudy keygen`, or copy it from another node",
         );
     }
     if let Some(Quorum::Witness { key_file, .. }) = &cluster.quorum {
@@ -152,23 +156,23 @@ fn keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
             );
         } else if KeyRing::load(key_file).ok() == KeyRing::load(&cluster.key_file).ok() {
             findings.error(
-                "the witness has the key of the cluster",
-                "make it one of its own: it may vote and nothing else",
+                "the witness key is the same as the cluster key",
+                "create a separate key for the witness, which must only be able to vote",
             );
         }
     }
     if let Some(Quorum::Etcd(etcd)) = &cluster.quorum {
-        files(etcd.files(), etcd.secrets(), "[quorum]", findings);
+        check_files(etcd.files(), etcd.secrets(), "[quorum]", findings);
         if etcd.ca.is_none() {
             findings.add(
                 Severity::Warning,
-                "etcd is asked without TLS: whoever reaches it can decide which node goes on",
-                "give etcd certificates, and name `ca` in [quorum]",
+                "etcd is used without TLS, so any client that can reach it can decide which node is primary",
+                "configure certificates for etcd, and set `ca` in [quorum]",
             );
         }
     }
     if let Some(tls) = &cluster.http.tls {
-        files(
+        check_files(
             [&tls.certificate, &tls.key, &tls.token_file].into_iter(),
             [&tls.key, &tls.token_file].into_iter(),
             "[http]",
@@ -177,7 +181,7 @@ fn keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     }
 }
 
-fn files<'a>(
+fn check_files<'a>(
     all: impl Iterator<Item = &'a PathBuf>,
     secret: impl Iterator<Item = &'a PathBuf>,
     table: &str,
@@ -187,21 +191,21 @@ fn files<'a>(
         if let Err(error) = std::fs::File::open(file) {
             findings.error(
                 format!("cannot read {} ({error})", file.display()),
-                format!("put it there, or correct {table}"),
+                format!("install the file, or correct {table}"),
             );
         }
     }
     for file in secret {
         if std::fs::metadata(file).is_ok_and(|metadata| metadata.mode() & 0o077 != 0) {
             findings.error(
-                format!("{} can be read by others", file.display()),
+                format!("{} is accessible to other users", file.display()),
                 format!("chmod 600 {}", file.display()),
             );
         }
     }
 }
 
-fn addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings<'_>) {
+fn check_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings<'_>) {
     for network in &node.networks {
         if !system::is_local(network.bind) {
             findings.error(
@@ -211,30 +215,30 @@ fn addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings
             continue;
         }
         let ports = cluster.ports;
-        let mut wanted = vec![
+        let mut required_ports = vec![
             (false, ports.control, "control"),
             (false, ports.http, "http"),
         ];
-        wanted.extend((ports.console != 0).then_some((false, ports.console, "console")));
+        required_ports.extend((ports.console != 0).then_some((false, ports.console, "console")));
         if network.heartbeat {
-            wanted.push((true, ports.heartbeat, "heartbeat"));
+            required_ports.push((true, ports.heartbeat, "heartbeat"));
         }
-        wanted.extend(
+        required_ports.extend(
             cluster
                 .http
                 .tls
                 .as_ref()
                 .map(|tls| (false, tls.port, "http.tls_port")),
         );
-        for (udp, port, key) in wanted {
-            port_is_free((network.bind, port), udp, key, findings);
+        for (udp, port, key) in required_ports {
+            check_port((network.bind, port), udp, key, findings);
         }
     }
 }
 
-/// Free, or held by a daemon of ours.
-fn port_is_free(at: (IpAddr, u16), udp: bool, key: &str, findings: &mut ConfigFindings<'_>) {
-    let Held::By(holder) = system::port(at.into(), udp) else {
+/// Checks that a port is free or is held by an understudy daemon.
+fn check_port(at: (IpAddr, u16), udp: bool, key: &str, findings: &mut ConfigFindings<'_>) {
+    let PortUsage::InUse(holder) = system::port_usage(at.into(), udp) else {
         return;
     };
     let protocol = if udp { "UDP" } else { "TCP" };
@@ -245,11 +249,11 @@ fn port_is_free(at: (IpAddr, u16), udp: bool, key: &str, findings: &mut ConfigFi
     };
     findings.error(
         format!("port {} ({key}, {protocol}) of {} is {holder}", at.1, at.0),
-        "end that process, or set another port in [ports], the same on all nodes",
+        "stop that process, or set another port in [ports] on all nodes",
     );
 }
 
-fn commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+fn check_commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     let fence = cluster
         .fence
         .as_ref()
@@ -260,7 +264,7 @@ fn commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
         .as_ref()
         .map(|command| ("notify", command));
     for (table, command) in fence.into_iter().chain(notify) {
-        program(command, &format!("[{table}]"), findings);
+        check_program(command, &format!("[{table}]"), findings);
     }
 }
 
@@ -282,46 +286,48 @@ fn check_fence_times(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
         );
     }
     let needed = longest_suspension(&cluster.profile, fence.delay, fence.timeout);
-    if needed > cluster.profile.hold {
+    if needed > cluster.profile.suspend_timeout {
         findings.add(
             Severity::Warning,
             format!(
                 "fencing may take {needed:?}, but suspended writes fail with EIO after {:?}",
-                cluster.profile.hold
+                cluster.profile.suspend_timeout
             ),
             "raise [times] hold, or lower [fence] timeout or delay",
         );
     }
 }
 
-fn program(command: &[String], place: &str, findings: &mut ConfigFindings<'_>) {
+fn check_program(command: &[String], setting: &str, findings: &mut ConfigFindings<'_>) {
     let Some(program) = command.first() else {
         return;
     };
-    if let Some(why) = system::not_executable(Path::new(program)) {
+    if let Some(reason) = system::executable_problem(Path::new(program)) {
         findings.error(
-            format!("the program of {place}, {program}, {why}"),
+            format!("the program of {setting}, {program}, {reason}"),
             "install it, or correct the path",
         );
     }
 }
 
-fn directories(module: &Module, findings: &mut ConfigFindings<'_>) {
+fn check_directories(module: &Module, findings: &mut ConfigFindings<'_>) {
     for replicate in &module.replicate {
-        directory(&replicate.directory, findings);
+        check_directory(&replicate.directory, findings);
     }
 }
 
-fn directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
+fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     let shown = directory.display();
-    let kind = system::file_system(directory);
-    // A running engine's mount, or what a killed one left: its own business at a start.
+    let kind = system::file_system_type(directory);
+    // The mount of a running or killed engine. The engine checks the directory when it starts.
     if kind.as_deref() == Some("fuse.understudy") {
         return;
     }
     let metadata = match std::fs::metadata(directory) {
         Ok(metadata) if metadata.is_dir() => metadata,
-        Ok(_) => return findings.error(format!("{shown} is no directory"), "name a directory"),
+        Ok(_) => {
+            return findings.error(format!("{shown} is not a directory"), "specify a directory");
+        }
         Err(error) => {
             return findings.error(
                 format!("{shown} cannot be used ({error})"),
@@ -329,76 +335,76 @@ fn directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
             );
         }
     };
-    if let Some(kind) = kind.filter(|kind| system::is_unsuited(kind)) {
+    if let Some(kind) = kind.filter(|kind| system::is_unsupported_file_system(kind)) {
         findings.error(
             format!(
-                "{shown} is on a file system of type {kind}, which has no lasting handles of files"
+                "{shown} is on a file system of type {kind}, which has no persistent file handles"
             ),
             "use a directory on a local file system such as ext4, xfs or btrfs",
         );
-    } else if let Err(error) = handle(directory) {
+    } else if let Err(error) = probe_file_handle(directory) {
         findings.error(
-            format!("{shown} is on a file system without handles of files ({error})"),
+            format!("{shown} is on a file system that does not support file handles ({error})"),
             "use a directory on a local file system such as ext4, xfs or btrfs",
         );
     }
-    if system::user(metadata.uid()).is_none() {
+    if system::user_name(metadata.uid()).is_none() {
         findings.error(
             format!(
-                "the owner of {shown}, number {}, is no user of this machine",
+                "the owner of {shown}, UID {}, is not a user on this machine",
                 metadata.uid()
             ),
-            "create the user with this number, or change the owner",
+            "create a user with this UID, or change the owner",
         );
     }
-    if system::group(metadata.gid()).is_none() {
+    if system::group_name(metadata.gid()).is_none() {
         findings.add(
             Severity::Warning,
             format!(
-                "the group of {shown}, number {}, is none of this machine",
+                "the group of {shown}, GID {}, is not a group on this machine",
                 metadata.gid()
             ),
-            "create the group with this number, or change it",
+            "create a group with this GID, or change the group",
         );
     }
 }
 
-fn handle(directory: &Path) -> std::io::Result<()> {
+fn probe_file_handle(directory: &Path) -> std::io::Result<()> {
     let directory = std::fs::File::open(directory)?;
     fsrepl::sys::name_to_handle(directory.as_fd(), c"")
         .map(drop)
         .map_err(std::io::Error::from)
 }
 
-fn virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut ConfigFindings<'_>) {
+fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut ConfigFindings<'_>) {
     for ip in &module.virtual_ips {
         if let Some(script) = &ip.script {
-            executable(&script.file, findings);
+            check_executable(&script.file, findings);
             continue;
         }
         match &ip.interface {
             Some(name) if !system::has_interface(name) => {
                 findings.error(
                     format!("no interface {name} for the address {}", ip.address),
-                    "name one of this machine, on every node the same",
+                    "specify an interface that exists on every node",
                 );
             }
             Some(_) => {}
-            None => by_subnet(ip.address, ip.prefix, interfaces, findings),
+            None => check_interface_by_subnet(ip.address, ip.prefix, interfaces, findings),
         }
     }
 }
 
-fn executable(script: &Path, findings: &mut ConfigFindings<'_>) {
-    if let Some(why) = system::not_executable(script) {
+fn check_executable(script: &Path, findings: &mut ConfigFindings<'_>) {
+    if let Some(reason) = system::executable_problem(script) {
         findings.error(
-            format!("{} {why}", script.display()),
+            format!("{} {reason}", script.display()),
             format!("chmod 755 {}", script.display()),
         );
     }
 }
 
-fn by_subnet(
+fn check_interface_by_subnet(
     address: IpAddr,
     prefix: u8,
     interfaces: &[Interface],
@@ -406,8 +412,8 @@ fn by_subnet(
 ) {
     let mut names: Vec<&str> = interfaces
         .iter()
-        .filter(|known| known.reaches(address))
-        .map(|known| known.name.as_str())
+        .filter(|interface| interface.contains(address))
+        .map(|interface| interface.name.as_str())
         .collect();
     names.sort_unstable();
     names.dedup();
@@ -416,7 +422,7 @@ fn by_subnet(
             format!(
                 "no interface of this machine is in the network of the address {address}/{prefix}"
             ),
-            "correct the address, or name its interface",
+            "correct the address, or specify its interface",
         ),
         [_] => {}
         several => findings.add(
@@ -425,12 +431,12 @@ fn by_subnet(
                 "several interfaces are in the network of the address {address}/{prefix}: {}",
                 several.join(", ")
             ),
-            "name the one that clients use",
+            "specify the interface that clients use",
         ),
     }
 }
 
-fn application(module: &Module, findings: &mut ConfigFindings<'_>) {
+fn check_application(module: &Module, findings: &mut ConfigFindings<'_>) {
     let systemd = Path::new("/run/systemd/system").is_dir();
     let units = module.checks.iter().filter_map(|check| match &check.kind {
         super::CheckKind::Unit { unit } => Some(unit),
@@ -443,12 +449,12 @@ fn application(module: &Module, findings: &mut ConfigFindings<'_>) {
     {
         Some(Launch::Unit(unit)) => Some(unit),
         Some(Launch::Run(command)) => {
-            program(command, "[application] run", findings);
+            check_program(command, "[application] run", findings);
             None
         }
         Some(Launch::Scripts { start, stop }) => {
             for script in [start, stop] {
-                executable(script, findings);
+                check_executable(script, findings);
             }
             None
         }
@@ -457,8 +463,8 @@ fn application(module: &Module, findings: &mut ConfigFindings<'_>) {
     for unit in launched.into_iter().chain(units) {
         if !systemd {
             findings.error(
-                format!("the unit {unit} needs systemd, which does not run here"),
-                "use scripts or `run` in its place",
+                format!("the unit {unit} needs systemd, which is not running on this machine"),
+                "use scripts or `run` instead",
             );
         }
     }

@@ -1,4 +1,4 @@
-//! `cluster.toml`: the same file on every node.
+//! The contents of `cluster.toml`, which is identical on every node.
 
 use crate::NodeId;
 use crate::heartbeat::Profile;
@@ -10,89 +10,92 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Cluster {
     pub name: String,
-    /// Key of all traffic between its nodes.
+    /// The key that protects all traffic between the nodes.
     pub key_file: PathBuf,
-    /// Times of detection.
+    /// The failure detection times.
     pub profile: Profile,
-    /// Its nodes; [`NodeId`] is the place in this list.
+    /// The nodes. A [`NodeId`] is an index into this list.
     pub nodes: Vec<NodeConfig>,
-    /// Who decides between isolated nodes; none: nobody, and the operator has not said that this is meant.
+    /// The quorum that arbitrates between isolated nodes. `None` means that none is configured and
+    /// the operator has not confirmed this with `kind = "none"`.
     pub quorum: Option<Quorum>,
-    /// Where nodes listen.
+    /// The ports on which the nodes listen.
     pub ports: Ports,
-    /// What is answered over HTTP.
+    /// The HTTP settings.
     pub http: Http,
-    /// A command that makes sure that another node is off.
+    /// The fence agent, which ensures that another node is powered off.
     pub fence: Option<Fence>,
-    /// Who is told of changes of role.
+    /// The notification channels.
     pub notify: Notify,
-    /// Digest of the file, for comparing nodes.
+    /// The digest of the file, for comparison between nodes.
     pub digest: String,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeConfig {
-    /// Its place in the file.
+    /// The node's position in the file.
     pub id: NodeId,
-    /// Its name: what `--node` takes.
+    /// The node's name, as accepted by `--node`.
     pub name: String,
-    /// Where it is reached, in the order of networks, which is the same on all nodes.
+    /// The node's addresses, in an order of networks that is the same on all nodes.
     pub networks: Vec<Network>,
-    /// Which server of that name: 0 is the first, `understudy node replace` gives its successor a higher one.
+    /// Distinguishes successive servers with this name. The first is 0, and `understudy node
+    /// replace` assigns a higher number.
     pub serial: u32,
 }
 
-/// A node on one network.
+/// A node's addresses on one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Network {
-    /// Where the node itself listens; usually the same as `advertise`.
+    /// The address on which the node listens. It usually equals `advertise`.
     pub bind: IpAddr,
-    /// Where others reach it.
+    /// The address at which other nodes reach it.
     pub advertise: IpAddr,
-    /// Heartbeats travel here.
+    /// Whether this network carries heartbeats.
     pub heartbeat: bool,
-    /// Replication may travel here.
+    /// Whether this network may carry replication.
     pub replication: bool,
 }
 
-/// Who decides between isolated nodes. Also what engines are told at their start ([`crate::engine::EngineSpec`]).
+/// The quorum that arbitrates between isolated nodes. It is also passed to engines at startup
+/// ([`crate::engine::EngineSpec`]).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Quorum {
-    /// Our witness.
+    /// An understudy witness.
     Witness {
-        /// Where.
+        /// The address of the witness.
         address: SocketAddr,
-        /// Authorises voting and nothing else.
+        /// A key that authorises only voting.
         key_file: PathBuf,
     },
-    /// An address that answers pings.
+    /// An address that responds to pings.
     Tiebreaker {
         /// Usually the router.
         address: IpAddr,
     },
-    /// An etcd that is there for others too.
+    /// An existing etcd cluster, which may be shared with other applications.
     Etcd(Etcd),
-    /// Nobody: both go on, and the operator knows it.
+    /// Explicitly no quorum. Both nodes continue when isolated, which can cause a split brain.
     #[serde(rename = "none")]
-    Nobody,
+    Disabled,
 }
 
-/// How an etcd is reached.
+/// The connection settings for etcd.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Etcd {
-    /// Its members, each tried in turn.
+    /// The members, which are tried in turn.
     pub endpoints: Vec<SocketAddr>,
-    /// PEM: who vouches for the members. None: without TLS.
+    /// The CA certificate (PEM) that verifies the members. `None` disables TLS.
     pub ca: Option<PathBuf>,
-    /// PEM: this node's certificate and its private key, where the members want one.
+    /// This node's client certificate and private key (PEM), if the members require them.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// A user of etcd, and the file with the password.
+    /// The etcd user name and the file that contains its password.
     pub login: Option<(String, PathBuf)>,
 }
 
 impl Etcd {
-    /// What nobody else may read.
+    /// Returns the files that other users must not be able to read.
     pub fn secrets(&self) -> impl Iterator<Item = &PathBuf> {
         self.identity
             .iter()
@@ -100,7 +103,7 @@ impl Etcd {
             .chain(self.login.iter().map(|(_, password)| password))
     }
 
-    /// Every file that a node needs for it.
+    /// Returns all files that a node needs to connect.
     pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
         self.ca
             .iter()
@@ -110,45 +113,46 @@ impl Etcd {
 }
 
 impl Quorum {
-    /// For the decisions: etcd holds what the witness would, by the same rules.
+    /// Returns the kind that the decision logic uses. etcd counts as a witness, because it stores
+    /// the same records under the same rules.
     pub fn kind(&self) -> QuorumKind {
         match self {
             Quorum::Witness { .. } | Quorum::Etcd(_) => QuorumKind::Witness,
             Quorum::Tiebreaker { .. } => QuorumKind::Tiebreaker,
-            Quorum::Nobody => QuorumKind::None,
+            Quorum::Disabled => QuorumKind::None,
         }
     }
 
-    /// As it is called in the configuration.
+    /// Returns the name used in the configuration.
     pub fn name(&self) -> &'static str {
         match self {
             Quorum::Witness { .. } => "witness",
             Quorum::Etcd(_) => "etcd",
             Quorum::Tiebreaker { .. } => "tiebreaker",
-            Quorum::Nobody => "none",
+            Quorum::Disabled => "none",
         }
     }
 
-    /// For sentences.
-    pub fn words(&self) -> &'static str {
+    /// Returns the phrase used for this quorum in messages.
+    pub fn description(&self) -> &'static str {
         if let Quorum::Etcd(_) = self {
             "etcd"
         } else {
-            self.kind().words()
+            self.kind().description()
         }
     }
 }
 
-/// Ports of every node.
+/// The ports, which are the same on every node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// UDP.
+    /// The UDP port for heartbeats.
     pub heartbeat: u16,
-    /// TCP: control and replication of all modules.
+    /// The TCP port for control and replication of all modules.
     pub control: u16,
-    /// TCP.
+    /// The TCP port for health checks and metrics.
     pub http: u16,
-    /// TCP: the console; 0: none.
+    /// The TCP port of the console, or 0 to disable it.
     pub console: u16,
 }
 
@@ -163,64 +167,67 @@ impl Default for Ports {
     }
 }
 
-/// HTTP beyond the public health answer.
+/// The HTTP settings beyond the public health check.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Http {
-    /// `/metrics` and `/api` from other hosts too; only with TLS and a token.
+    /// Makes `/metrics` and `/api` available to other hosts, which requires TLS and a token.
     pub tls: Option<Tls>,
 }
 
-/// What other hosts need.
+/// The settings for HTTP access from other hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tls {
-    /// Port of the protected server.
+    /// The port of the TLS server.
     pub port: u16,
-    /// PEM.
+    /// The certificate file (PEM).
     pub certificate: PathBuf,
-    /// PEM.
+    /// The private key file (PEM).
     pub key: PathBuf,
     /// File with the token that clients send as `Authorization: Bearer`.
     pub token_file: PathBuf,
 }
 
-/// Makes sure that a node is off before another takes over.
+/// A fence agent, which ensures that a node is powered off before another takes over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
-    /// Program and arguments; gets `UNDERSTUDY_NODE` (the node to be switched off) and `UNDERSTUDY_MODULE`.
+    /// The program and its arguments. It receives `UNDERSTUDY_NODE` (the node to power off) and
+    /// `UNDERSTUDY_MODULE`.
     pub command: Vec<String>,
-    /// Longest that it may take; a failure or a time out is reported and the takeover does not happen.
+    /// The time limit for the agent. A failure or timeout is reported and prevents the failover.
     pub timeout: std::time::Duration,
     /// Without a quorum, how much longer the node that is listed later waits before it fences.
     pub delay: std::time::Duration,
 }
 
-/// Who is told.
+/// The notification channels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notify {
-    /// Program and arguments; gets the notice in `UNDERSTUDY_*` and as JSON on its input.
+    /// A program and its arguments. It receives the notification in `UNDERSTUDY_*` variables and as
+    /// JSON on standard input.
     pub command: Option<Vec<String>>,
-    /// Gets the notice by POST.
+    /// A URL that receives the notification by POST.
     pub webhook: Option<String>,
-    /// What it gets, with names in braces; JSON of everything unless given.
+    /// The body template, with field names in braces. The default is the whole notification as
+    /// JSON.
     pub webhook_body: Option<String>,
-    /// Who gets it as a mail.
+    /// The settings for notification by email.
     pub mail: Option<Smtp>,
 }
 
-/// Mail, by SMTP with TLS.
+/// The settings for email over SMTP with TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Smtp {
-    /// `smtps://` or `smtp://`, with user and password if it wants them.
+    /// An `smtps://` or `smtp://` URL, with user and password if required.
     pub server: String,
-    /// Its sender.
+    /// The sender address.
     pub from: String,
-    /// Who gets it.
+    /// The recipient addresses.
     pub to: Vec<String>,
 }
 
 impl NodeConfig {
-    /// Where it listens on this port.
-    pub fn binds(&self, port: u16) -> Vec<SocketAddr> {
+    /// Returns the distinct socket addresses on which the node listens for `port`.
+    pub fn bind_addresses(&self, port: u16) -> Vec<SocketAddr> {
         let mut binds: Vec<_> = self
             .networks
             .iter()
@@ -235,23 +242,23 @@ impl NodeConfig {
 impl Cluster {
     /// Returns the fence agent if it decides between isolated nodes, which it does without a quorum.
     pub fn arbitrating_fence(&self) -> Option<&Fence> {
-        let has_no_quorum = matches!(self.quorum, None | Some(Quorum::Nobody));
+        let has_no_quorum = matches!(self.quorum, None | Some(Quorum::Disabled));
         self.fence.as_ref().filter(|_| has_no_quorum)
     }
 
-    /// The node of that name.
+    /// Returns the node with the given name.
     pub fn node(&self, name: &str) -> Option<&NodeConfig> {
         self.nodes.iter().find(|node| node.name == name)
     }
 
-    /// Its name, for sentences.
+    /// Returns the name of a node for messages, or `?` if it does not exist.
     pub fn name_of(&self, id: NodeId) -> &str {
         self.nodes
             .get(usize::from(id.0))
             .map_or("?", |node| &node.name)
     }
 
-    /// Which server of its name it is here; 0: the first one.
+    /// Returns the configured serial number of a node. The first server of a name has 0.
     pub fn serial_of(&self, id: NodeId) -> u32 {
         self.nodes
             .get(usize::from(id.0))

@@ -1,4 +1,6 @@
-//! What two nodes must have alike: files, program, users. Each gathers its [`NodeFacts`]; comparing them is pure.
+//! Compares the configuration files, program version and accounts of two nodes.
+//!
+//! Each node gathers its own [`NodeFacts`]. The comparison is a pure function.
 
 use super::check::{ConfigFinding, ConfigFindings, Severity};
 use super::{Cluster, Module, limits, system};
@@ -8,60 +10,57 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Clocks that differ by less than this are not mentioned: the way of the facts takes time too.
-const CLOCK: Duration = Duration::from_secs(5);
+/// Smaller clock differences are not reported, because exchanging the facts takes time too.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// What one node is like, as another one needs to know. Travels between daemons.
+/// The properties of one node that are compared with other nodes. Daemons exchange them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
     /// The node's name.
     pub node: String,
-    /// Of the program.
+    /// The program version.
     pub version: String,
     /// Digest of `cluster.toml`.
     pub cluster: String,
-    /// Digest of each module's folder. Modules that do not load are not among them.
+    /// The digest of each module's directory. Modules that fail to load are omitted.
     pub modules: BTreeMap<String, String>,
     /// Owner of each replicated directory that exists.
     pub owners: BTreeMap<String, Owner>,
-    /// Users of this machine and their numbers.
+    /// The local users and their UIDs.
     pub users: BTreeMap<String, u32>,
-    /// Groups of this machine and their numbers.
+    /// The local groups and their GIDs.
     pub groups: BTreeMap<String, u32>,
-    /// The clock, in milliseconds since 1970.
+    /// The current time, in milliseconds since the Unix epoch.
     pub clock: u64,
 }
 
-/// Who owns a directory.
+/// The owner of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// Number of the user.
+    /// The user ID.
     pub uid: u32,
-    /// Its name, if it has one.
+    /// The user name, if the ID has one.
     pub user: Option<String>,
-    /// Number of the group.
+    /// The group ID.
     pub gid: u32,
-    /// Its name, if it has one.
+    /// The group name, if the ID has one.
     pub group: Option<String>,
 }
 
-/// The facts of this machine. `node` is its name, `version` that of the program.
-pub fn facts_for_compare(
-    cluster: &Cluster,
-    modules: &[Module],
-    node: &str,
-    version: &str,
-) -> NodeFacts {
-    let here = cluster.node(node).map(|node| node.id);
-    let ours = modules
+/// Gathers the facts of this machine. `node` is its name and `version` the program version.
+pub fn gather_facts(cluster: &Cluster, modules: &[Module], node: &str, version: &str) -> NodeFacts {
+    let local_id = cluster.node(node).map(|node| node.id);
+    let local_modules = modules
         .iter()
-        .filter(|module| here.is_some_and(|id| module.nodes.contains(&id)));
-    let directories = ours
+        .filter(|module| local_id.is_some_and(|id| module.nodes.contains(&id)));
+    let directories = local_modules
         .flat_map(|module| &module.replicate)
         .map(|replicate| replicate.directory.as_path());
     let table = |file: &str| {
         let text = std::fs::read_to_string(file).unwrap_or_default();
-        system::accounts(&text).take(limits::ACCOUNTS).collect()
+        system::parse_accounts(&text)
+            .take(limits::MAX_ACCOUNTS)
+            .collect()
     };
     NodeFacts {
         node: node.into(),
@@ -71,7 +70,7 @@ pub fn facts_for_compare(
             .iter()
             .map(|module| (module.name.clone(), module.digest.clone()))
             .collect(),
-        owners: directories.filter_map(owner).collect(),
+        owners: directories.filter_map(directory_owner).collect(),
         users: table("/etc/passwd"),
         groups: table("/etc/group"),
         clock: SystemTime::now()
@@ -80,22 +79,23 @@ pub fn facts_for_compare(
     }
 }
 
-fn owner(directory: &Path) -> Option<(String, Owner)> {
+fn directory_owner(directory: &Path) -> Option<(String, Owner)> {
     let metadata = std::fs::metadata(directory).ok()?;
     let (uid, gid) = (metadata.uid(), metadata.gid());
     let owner = Owner {
         uid,
-        user: system::user(uid),
+        user: system::user_name(uid),
         gid,
-        group: system::group(gid),
+        group: system::group_name(gid),
     };
     Some((directory.display().to_string(), owner))
 }
 
-/// What two nodes have differently that they should have alike. The order of the two does not matter but for words.
+/// Returns the differences between two nodes that should not exist. The order of the arguments
+/// affects only the wording.
 pub fn compare(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
-    files(a, b, &mut all);
+    compare_files(a, b, &mut all);
     let mut findings = ConfigFindings {
         subject: format!("nodes {} and {}", a.node, b.node),
         all: &mut all,
@@ -107,35 +107,34 @@ pub fn compare(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
                 "version {} on {}, {} on {}",
                 a.version, a.node, b.version, b.node
             ),
-            "finish the upgrade: the same version on all nodes",
+            "finish the upgrade so that all nodes run the same version",
         );
     }
-    let apart = Duration::from_millis(a.clock.abs_diff(b.clock));
-    if apart >= CLOCK {
-        let seconds = humantime::format_duration(Duration::from_secs(apart.as_secs()));
+    let skew = Duration::from_millis(a.clock.abs_diff(b.clock));
+    if skew >= MAX_CLOCK_SKEW {
+        let seconds = humantime::format_duration(Duration::from_secs(skew.as_secs()));
         findings.add(
             Severity::Note,
-            format!("their clocks are {seconds} apart; nothing is decided by clocks, but logs are hard to read"),
-            "let both follow a time server",
+            format!("their clocks are {seconds} apart; no decision depends on clocks, but logs are harder to correlate"),
+            "synchronise both with a time server",
         );
     }
-    owners(a, b, &mut findings);
-    owners(b, a, &mut findings);
+    compare_owners(a, b, &mut findings);
+    compare_owners(b, a, &mut findings);
     all.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     all.dedup();
     all
 }
 
-fn files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
-    let cure =
-        "see `understudy config diff`, then `understudy config push` from the node that is right";
-    let mut differ = |subject: String, what: &str| {
-        let text = format!("{what} {} and {}", a.node, b.node);
+fn compare_files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
+    let hint = "run `understudy config diff`, then `understudy config push` on the node with the correct files";
+    let mut differ = |subject: String, difference: &str| {
+        let text = format!("{difference} {} and {}", a.node, b.node);
         all.push(ConfigFinding {
             severity: Severity::Error,
             subject,
             text,
-            cure: cure.into(),
+            hint: hint.into(),
         });
     };
     if a.cluster != b.cluster {
@@ -143,7 +142,7 @@ fn files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
     }
     for (name, digest) in &a.modules {
         if b.modules.get(name).is_some_and(|other| other != digest) {
-            differ(format!("module {name}"), "its folder differs between");
+            differ(format!("module {name}"), "its directory differs between");
         }
     }
     for (with, without) in [(a, b), (b, a)] {
@@ -153,35 +152,35 @@ fn files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
             .filter(|name| !without.modules.contains_key(*name))
         {
             let text = format!(
-                "it is on {} and not, or not sound, on {}",
+                "it exists on {}, but is missing or invalid on {}",
                 with.node, without.node
             );
             all.push(ConfigFinding {
                 severity: Severity::Error,
                 subject: format!("module {name}"),
                 text,
-                cure: cure.into(),
+                hint: hint.into(),
             });
         }
     }
 }
 
-/// Data is owned by numbers: whoever owns it on one node must be the same account on the other.
-fn owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
+/// Files are owned by numeric IDs, so each owner on `a` must be the same account on `b`.
+fn compare_owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
     for (directory, owner) in &a.owners {
         let user = Account {
-            word: "user",
+            kind: "user",
             name: owner.user.as_deref(),
             id: owner.uid,
-            there: &b.users,
+            peer_accounts: &b.users,
             add: "useradd -u",
             change: "usermod -u",
         };
         let group = Account {
-            word: "group",
+            kind: "group",
             name: owner.group.as_deref(),
             id: owner.gid,
-            there: &b.groups,
+            peer_accounts: &b.groups,
             add: "groupadd -g",
             change: "groupmod -g",
         };
@@ -192,10 +191,10 @@ fn owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
 }
 
 struct Account<'a> {
-    word: &'static str,
+    kind: &'static str,
     name: Option<&'a str>,
     id: u32,
-    there: &'a BTreeMap<String, u32>,
+    peer_accounts: &'a BTreeMap<String, u32>,
     add: &'static str,
     change: &'static str,
 }
@@ -209,44 +208,44 @@ impl Account<'_> {
         findings: &mut ConfigFindings<'_>,
     ) {
         let Account {
-            word,
+            kind,
             id,
             add,
             change,
             ..
         } = self;
-        // Without a name here there is nothing to compare; the node's own check says so.
+        // An ID without a name cannot be compared. The node's local check reports it.
         let Some(name) = self.name else { return };
         let taken = self
-            .there
+            .peer_accounts
             .iter()
             .find(|(other, number)| *number == id && other.as_str() != name)
             .map(|(other, _)| other);
-        match (self.there.get(name), taken) {
+        match (self.peer_accounts.get(name), taken) {
             (Some(other), _) if other == id => {}
             (Some(other), _) => findings.add(
                 Severity::Error,
-                format!("{word} {name}, who owns {directory}, is number {id} on {} and {other} on {}", a.node, b.node),
-                format!("give it one number on both: `{change} NUMBER {name}`, and its files their owner again"),
+                format!("{kind} {name}, the owner of {directory}, has ID {id} on {} and {other} on {}", a.node, b.node),
+                format!("use the same ID on both nodes with `{change} NUMBER {name}`, then correct the ownership of its files"),
             ),
             (None, Some(taken)) => findings.add(
                 Severity::Error,
-                format!("{word} {name}, who owns {directory} on {}, is missing on {}, where number {id} is {taken}", a.node, b.node),
-                format!("create {name} with one number that is free on both nodes"),
+                format!("{kind} {name}, the owner of {directory} on {}, is missing on {}, where ID {id} belongs to {taken}", a.node, b.node),
+                format!("create {name} with an ID that is free on both nodes"),
             ),
-            // Accounts may come from a directory service, which no file shows.
-            (None, None) if self.there.len() >= limits::ACCOUNTS || !self.local(a) => {}
+            // The account may come from a directory service, which the local files do not list.
+            (None, None) if self.peer_accounts.len() >= limits::MAX_ACCOUNTS || !self.is_local_account(a) => {}
             (None, None) => findings.add(
                 Severity::Error,
-                format!("{word} {name}, who owns {directory} on {}, is missing on {}", a.node, b.node),
+                format!("{kind} {name}, the owner of {directory} on {}, is missing on {}", a.node, b.node),
                 format!("`{add} {id} {name}` on {}", b.node),
             ),
         }
     }
 
-    /// Whether the account is in the files of the node that has it.
-    fn local(&self, a: &NodeFacts) -> bool {
-        let table = if self.word == "user" {
+    /// Returns true if the account is listed in the local account files of `a`.
+    fn is_local_account(&self, a: &NodeFacts) -> bool {
+        let table = if self.kind == "user" {
             &a.users
         } else {
             &a.groups

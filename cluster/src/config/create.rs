@@ -1,32 +1,34 @@
-//! A new module's folder, for the command line and the console: what a template need not ask, and the writing.
+//! Creates the directory of a new module, for the command line and the console, and detects default
+//! values for its template.
 
 use crate::config;
-use crate::templates::{Key, Rendered, Template, Values};
-use fsrepl::node::options::Outcome;
+use crate::templates::{Key, RenderedFile, Template, Values};
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-fn usage(why: &str, cure: &str) -> Failure {
-    Failure::new(FailureKind::Usage, "cannot make the module", why, cure)
+fn usage_error(reason: &str, hint: &str) -> Failure {
+    Failure::new(FailureKind::Usage, "cannot create the module", reason, hint)
 }
 
-/// It becomes part of paths.
-pub fn must_be_name(name: &str) -> Outcome {
+/// Validates a module name, which becomes part of paths.
+pub fn validate_name(name: &str) -> EngineResult {
     if !config::is_name(name) {
-        let why = format!("`{name}` is no name of a module");
-        return Err(usage(
-            &why,
+        let reason = format!("`{name}` is not a valid module name");
+        return Err(usage_error(
+            &reason,
             "use letters, digits, `.`, `_` and `-`, not beginning with `.` or `-`",
         ));
     }
     Ok(())
 }
 
-/// Sets what is not set and can be seen on this machine; what that was.
-pub fn find_out(
+/// Fills in missing values that can be detected on this machine. Returns them as `KEY=VALUE`
+/// strings.
+pub fn detect_values(
     template: &Template,
     values: &mut Values,
     config: &Path,
@@ -38,8 +40,8 @@ pub fn find_out(
         .filter(|key| !values.contains_key(&key.name))
     {
         let value = match key.name.as_str() {
-            "nodes" | "node" => nodes(template, config)?,
-            _ => place(key)?,
+            "nodes" | "node" => default_nodes(template, config)?,
+            _ => detect_directory(key)?,
         };
         found.extend(value.map(|value| (key.name.clone(), value)));
     }
@@ -50,8 +52,9 @@ pub fn find_out(
         .collect())
 }
 
-/// The nodes of the cluster that a module of this kind runs on. Without a sound cluster.toml nothing can be said.
-fn nodes(template: &Template, directory: &Path) -> Result<Option<String>, Failure> {
+/// Returns the nodes on which a module of this kind runs by default, or `None` if `cluster.toml`
+/// cannot be loaded.
+fn default_nodes(template: &Template, directory: &Path) -> Result<Option<String>, Failure> {
     let Ok(cluster) = config::load_cluster(directory) else {
         return Ok(None);
     };
@@ -61,25 +64,26 @@ fn nodes(template: &Template, directory: &Path) -> Result<Option<String>, Failur
         .map(|node| node.name.as_str())
         .collect();
     let all = names.join(",");
-    let refuse = |why: &str, cure: String| Err(usage(why, &cure));
+    let refuse = |reason: &str, hint: String| Err(usage_error(reason, &hint));
     match (template.kind.as_str(), names.len()) {
-        ("service", _) => Ok(config::check::nodes_here(&cluster)
+        ("service", _) => Ok(config::check::local_nodes(&cluster)
             .first()
             .map(|node| node.name.clone())),
         (_, 1) => refuse(
-            "it runs on two nodes, and the cluster has one",
-            "let the other machine join first: `understudy invite`".into(),
+            "it needs two nodes, but the cluster has only one",
+            "add the other machine first with `understudy invite`".into(),
         ),
         ("mirror", 3..) => refuse(
-            "it runs on two nodes, and the cluster has more",
-            format!("name two of {all}: --set nodes={},{}", names[0], names[1]),
+            "it runs on two nodes, but the cluster has more",
+            format!("choose two of {all}: --set nodes={},{}", names[0], names[1]),
         ),
         _ => Ok(Some(all)),
     }
 }
 
-/// Where an application that is installed here has what this key names. Where there are several nobody guesses.
-fn place(key: &Key) -> Result<Option<String>, Failure> {
+/// Detects the directory for `key` from an application that is installed on this machine. Fails if
+/// there are several candidates.
+fn detect_directory(key: &Key) -> Result<Option<String>, Failure> {
     let mut found: Vec<PathBuf> = key
         .beside
         .iter()
@@ -90,33 +94,34 @@ fn place(key: &Key) -> Result<Option<String>, Failure> {
     found.dedup();
     match found.as_slice() {
         [] => Ok(None),
-        [one] => Ok(Some(one.display().to_string())),
+        [path] => Ok(Some(path.display().to_string())),
         several => {
             let all: Vec<String> = several
                 .iter()
-                .map(|one| one.display().to_string())
+                .map(|path| path.display().to_string())
                 .collect();
-            let why = format!(
-                "there are several for the {}: {}",
+            let reason = format!(
+                "found several candidates for the {}: {}",
                 key.meaning,
                 all.join(", ")
             );
-            Err(usage(
-                &why,
-                &format!("name one: --set {}={}", key.name, all[0]),
+            Err(usage_error(
+                &reason,
+                &format!("choose one: --set {}={}", key.name, all[0]),
             ))
         }
     }
 }
 
-/// What there is of an absolute path with `*` for whole names.
+/// Returns the existing paths that match an absolute pattern, in which `*` stands for a whole
+/// component.
 fn expand(pattern: &str) -> Vec<PathBuf> {
     let step = |found: Vec<PathBuf>, part: &str| -> Vec<PathBuf> {
-        let entries = |folder: PathBuf| -> Vec<PathBuf> {
+        let entries = |dir_path: PathBuf| -> Vec<PathBuf> {
             if part != "*" {
-                return vec![folder.join(part)];
+                return vec![dir_path.join(part)];
             }
-            fs::read_dir(folder)
+            fs::read_dir(dir_path)
                 .map(|all| all.flatten().map(|entry| entry.path()).collect())
                 .unwrap_or_default()
         };
@@ -129,52 +134,52 @@ fn expand(pattern: &str) -> Vec<PathBuf> {
     all.into_iter().filter(|path| path.exists()).collect()
 }
 
-/// All of it or nothing; what is there stays.
-pub fn write(folder: &Path, files: &[Rendered]) -> Outcome {
-    let cannot = |why: io::Error| {
-        let (cure, why) = match why.kind() {
+/// Creates the module directory atomically. An existing directory is never replaced.
+pub fn write_module(dir_path: &Path, files: &[RenderedFile]) -> EngineResult {
+    let creation_error = |cause: io::Error| {
+        let (hint, cause) = match cause.kind() {
             io::ErrorKind::AlreadyExists | io::ErrorKind::DirectoryNotEmpty => (
-                "take another name, or move it away first".to_owned(),
-                "it is there already".to_owned(),
+                "choose another name, or move the existing directory away first".to_owned(),
+                "it already exists".to_owned(),
             ),
             _ => (
-                "see that the configuration directory can be written, or name it with --config"
+                "make sure that the configuration directory is writable, or specify another with --config"
                     .to_owned(),
-                why.to_string(),
+                cause.to_string(),
             ),
         };
         Failure::new(
             FailureKind::Failed,
-            format!("cannot make {}", folder.display()),
-            why,
-            cure,
+            format!("cannot create {}", dir_path.display()),
+            cause,
+            hint,
         )
     };
-    if folder.symlink_metadata().is_ok() {
-        return Err(cannot(io::ErrorKind::AlreadyExists.into()));
+    if dir_path.symlink_metadata().is_ok() {
+        return Err(creation_error(io::ErrorKind::AlreadyExists.into()));
     }
-    let modules = folder.parent().unwrap_or(Path::new("."));
-    fs::create_dir_all(modules).map_err(cannot)?;
-    // Beside the modules: a name that begins with a dot is none of a module.
+    let modules = dir_path.parent().unwrap_or(Path::new("."));
+    fs::create_dir_all(modules).map_err(creation_error)?;
+    // Stage it next to the modules. A name that starts with a dot is never loaded as a module.
     let new = modules.join(format!(".new-{}", uuid::Uuid::new_v4()));
-    let written = fill(&new, files).and_then(|()| fs::rename(&new, folder));
+    let written = write_files(&new, files).and_then(|()| fs::rename(&new, dir_path));
     written
         .inspect_err(|_| drop(fs::remove_dir_all(&new)))
-        .map_err(cannot)
+        .map_err(creation_error)
 }
 
-fn fill(folder: &Path, files: &[Rendered]) -> io::Result<()> {
-    fs::DirBuilder::new().mode(0o700).create(folder)?;
+fn write_files(dir_path: &Path, files: &[RenderedFile]) -> io::Result<()> {
+    fs::DirBuilder::new().mode(0o700).create(dir_path)?;
     for file in files {
-        let path = folder.join(&file.path);
-        fs::create_dir_all(path.parent().unwrap_or(folder))?;
+        let path = dir_path.join(&file.path);
+        fs::create_dir_all(path.parent().unwrap_or(dir_path))?;
         fs::write(&path, &file.bytes)?;
         fs::set_permissions(
             &path,
             Permissions::from_mode(if file.executable { 0o755 } else { 0o644 }),
         )?;
     }
-    fs::set_permissions(folder, Permissions::from_mode(0o755))
+    fs::set_permissions(dir_path, Permissions::from_mode(0o755))
 }
 
 #[cfg(test)]
@@ -183,26 +188,31 @@ mod tests {
     use crate::templates::find;
 
     #[test]
-    fn a_module_is_written_whole_once() {
+    fn module_is_created_atomically_and_never_replaced() {
         let dir = tempfile::tempdir().expect("a directory");
-        let folder = dir.path().join("modules/db");
-        let file = |path: &str, executable| Rendered {
+        let dir_path = dir.path().join("modules/db");
+        let file = |path: &str, executable| RenderedFile {
             path: path.into(),
             bytes: b"x".to_vec(),
             executable,
         };
-        write(&folder, &[file("module.toml", false), file("start", true)]).expect("written");
+        write_module(
+            &dir_path,
+            &[file("module.toml", false), file("start", true)],
+        )
+        .expect("written");
         let mode = |name: &str| {
-            fs::metadata(folder.join(name))
+            fs::metadata(dir_path.join(name))
                 .expect("there")
                 .permissions()
                 .mode()
                 & 0o777
         };
         assert_eq!((mode("module.toml"), mode("start")), (0o644, 0o755));
-        let failure = write(&folder, &[file("module.toml", false)]).expect_err("it is there");
+        let failure =
+            write_module(&dir_path, &[file("module.toml", false)]).expect_err("it exists");
         assert!(
-            failure.to_string().contains("it is there already"),
+            failure.to_string().contains("it already exists"),
             "{failure}"
         );
         assert_eq!(
@@ -210,13 +220,14 @@ mod tests {
                 .expect("there")
                 .count(),
             1,
-            "nothing is left beside it"
+            "no temporary directory remains"
         );
     }
 
-    /// Ready modules named node1 and node2, whatever the nodes were called, and PostgreSQL 15, whatever was there.
+    /// Regression test: templates used node1, node2 and PostgreSQL 15, regardless of the actual
+    /// node names and installed version.
     #[test]
-    fn what_can_be_seen_is_not_asked_for() {
+    fn nodes_and_directories_are_detected() {
         let dir = tempfile::tempdir().expect("a directory");
         let cluster = |names: &[&str]| {
             let node = |(at, name): (usize, &&str)| {
@@ -226,29 +237,29 @@ mod tests {
             let text = format!("schema = 1\nname = \"c\"\nkey_file = \"k\"\n{nodes}");
             fs::write(dir.path().join(config::load::CLUSTER_FILE), text).expect("written");
         };
-        let mirror = find("mirror").expect("there is one");
-        assert_eq!(nodes(mirror, dir.path()).expect("no file"), None);
+        let mirror = find("mirror").expect("the template exists");
+        assert_eq!(default_nodes(mirror, dir.path()).expect("no file"), None);
         cluster(&["alpha", "beta"]);
         assert_eq!(
-            nodes(mirror, dir.path()).expect("two").as_deref(),
+            default_nodes(mirror, dir.path()).expect("two").as_deref(),
             Some("alpha,beta")
         );
         cluster(&["alpha"]);
         assert!(
-            nodes(mirror, dir.path())
+            default_nodes(mirror, dir.path())
                 .expect_err("one")
                 .to_string()
                 .contains("understudy invite")
         );
         cluster(&["a", "b", "c"]);
         assert!(
-            nodes(mirror, dir.path())
+            default_nodes(mirror, dir.path())
                 .expect_err("three")
                 .to_string()
                 .contains("--set nodes=a,b")
         );
         assert_eq!(
-            nodes(find("farm").expect("there is one"), dir.path())
+            default_nodes(find("farm").expect("the template exists"), dir.path())
                 .expect("three")
                 .as_deref(),
             Some("a,b,c")
@@ -258,21 +269,24 @@ mod tests {
             .keys
             .iter()
             .find(|key| key.name == "directory")
-            .expect("it has one")
+            .expect("the key exists")
             .clone();
         key.beside = vec![
             format!("{}/data/*/main/VERSION", dir.path().display()),
             "/nowhere/*/VERSION".into(),
         ];
-        assert_eq!(place(&key).expect("nothing"), None);
+        assert_eq!(detect_directory(&key).expect("nothing"), None);
         for version in ["16", "17"] {
             let main = dir.path().join("data").join(version).join("main");
             fs::create_dir_all(&main).expect("made");
             fs::write(main.join("VERSION"), version).expect("written");
             match version {
-                "16" => assert_eq!(place(&key).expect("one"), Some(main.display().to_string())),
+                "16" => assert_eq!(
+                    detect_directory(&key).expect("one"),
+                    Some(main.display().to_string())
+                ),
                 _ => assert!(
-                    place(&key)
+                    detect_directory(&key)
                         .expect_err("two")
                         .to_string()
                         .contains("data/16/main, ")

@@ -1,8 +1,11 @@
-//! What commands write in `cluster.toml`, a file of the operator's: a first one, with a comment for everything that may be changed later;
-//! which server a node is, a node that has joined, its witness. Everything else stays as it was written, comments and all.
+//! Generates and edits `cluster.toml`.
+//!
+//! The generated file has a comment for every setting that may be changed later. Edits set a node's
+//! serial number, add a node or add a witness. They preserve the rest of the operator's file,
+//! including comments.
 
 use super::load::{CLUSTER_FILE, load_cluster_file};
-use super::words::toml_string;
+use super::parse::toml_string;
 use super::{Cluster, Network, Problem, Quorum};
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -10,38 +13,38 @@ use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-/// Why the file was not changed.
+/// The reason why the file was not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum EditError {
-    /// The system refused.
+    /// An I/O error.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The file would be no sound one.
+    /// The edited file would be invalid.
     #[error("{0}")]
-    Unsound(Problem),
-    /// The place is written in a way that is not understood here.
+    Invalid(Problem),
+    /// The table to edit is written in a form that this editor does not support.
     #[error(
-        "cluster.toml has no table [[node]]{0} on lines of its own: write {1} there on every node, then `understudy reload`"
+        "cluster.toml has no [[node]] table{0} on separate lines: write {1} there on every node, then run `understudy reload`"
     )]
-    Unwritten(String, String),
+    UnsupportedLayout(String, String),
 }
 
-/// A line that begins a table, not one of a list that goes over several lines.
-fn is_table(line: &str) -> bool {
+/// Returns true if `line` is a table header rather than part of a multi-line array.
+fn is_table_header(line: &str) -> bool {
     let line = line.trim_start();
     line.starts_with('[') && !line.starts_with("[\"")
 }
 
-/// Where the table that begins in line `start` ends.
-fn end(lines: &[&str], start: usize) -> usize {
+/// Returns the index of the first line after the table that starts at line `start`.
+fn table_end(lines: &[&str], start: usize) -> usize {
     lines
         .iter()
         .skip(start + 1)
-        .position(|line| is_table(line))
+        .position(|line| is_table_header(line))
         .map_or(lines.len(), |at| at + start + 1)
 }
 
-/// `text` with this number in the table of `node`.
+/// Returns `text` with `serial` set in the table of `node`.
 fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
     let mut from = 0;
@@ -51,7 +54,7 @@ fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
         .position(|line| line.trim_start().starts_with("[[node]]"))
         .map(|at| at + from)
     {
-        let end = end(&lines, start);
+        let end = table_end(&lines, start);
         let value = |at: usize, key: &str| {
             lines[at]
                 .trim_start()
@@ -61,17 +64,17 @@ fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
         let name = |at: usize| {
             value(at, "name").map(|rest| rest.trim_start().trim_start_matches(['"', '\'']))
         };
-        let ours = |at: &usize| {
+        let is_target = |at: &usize| {
             name(*at).is_some_and(|rest| {
                 rest.strip_prefix(node)
                     .is_some_and(|rest| rest.starts_with(['"', '\'']))
             })
         };
-        if let Some(named) = (start + 1..end).find(ours) {
-            let former = (start + 1..end).find(|at| value(*at, "serial").is_some());
+        if let Some(named) = (start + 1..end).find(is_target) {
+            let previous = (start + 1..end).find(|at| value(*at, "serial").is_some());
             let line = format!("serial = {serial}\n");
             let mut new: Vec<String> = lines.iter().map(|line| (*line).to_owned()).collect();
-            match former {
+            match previous {
                 Some(at) => new[at] = line,
                 None => new.insert(named + 1, line),
             }
@@ -85,14 +88,18 @@ fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
     None
 }
 
-/// `text` with `table` behind the last `[[node]]`, before the comments that belong to what follows.
+/// Returns `text` with `table` inserted after the last `[[node]]`, before any comments that belong
+/// to the next table.
 fn with_node(text: &str, table: &str) -> Option<String> {
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
     let start = lines
         .iter()
         .rposition(|line| line.trim_start().starts_with("[[node]]"))?;
-    let says = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    let last = start + lines[start..end(&lines, start)].iter().rposition(says)?;
+    let has_content = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
+    let last = start
+        + lines[start..table_end(&lines, start)]
+            .iter()
+            .rposition(has_content)?;
     let (before, after) = (lines[..=last].concat(), lines[last + 1..].concat());
     Some(format!(
         "{}\n\n{table}{after}",
@@ -100,115 +107,122 @@ fn with_node(text: &str, table: &str) -> Option<String> {
     ))
 }
 
-/// Writes what `change` makes of the file in `dir`, whole or not at all; what the file says then. `right`: whether that was meant.
-fn write(
+/// Atomically applies `change` to the file in `dir` and returns the new configuration. `is_applied`
+/// confirms that the edit had the intended effect.
+fn edit_file(
     dir: &Path,
     change: impl FnOnce(&str) -> Option<String>,
-    right: impl FnOnce(&Cluster) -> bool,
-    unwritten: impl Fn() -> EditError,
+    is_applied: impl FnOnce(&Cluster) -> bool,
+    layout_error: impl Fn() -> EditError,
 ) -> Result<Cluster, EditError> {
     let path = dir.join(CLUSTER_FILE);
-    let text = change(&fs::read_to_string(&path)?).ok_or_else(&unwritten)?;
-    // Beside the real one, so that what is relative to it means the same.
+    let text = change(&fs::read_to_string(&path)?).ok_or_else(&layout_error)?;
+    // Use the same directory, so that relative paths resolve identically.
     let next = dir.join(format!(".{CLUSTER_FILE}.next"));
     let mut file = File::create(&next)?;
     file.set_permissions(fs::metadata(&path)?.permissions())?;
     file.write_all(text.as_bytes())
         .and_then(|()| file.sync_all())?;
-    let judged = match load_cluster_file(&next) {
-        Ok(cluster) if right(&cluster) => Ok(cluster),
-        Ok(_) => Err(unwritten()),
-        Err(mut problems) => Err(problems.pop().map_or_else(unwritten, EditError::Unsound)),
+    let result = match load_cluster_file(&next) {
+        Ok(cluster) if is_applied(&cluster) => Ok(cluster),
+        Ok(_) => Err(layout_error()),
+        Err(mut problems) => Err(problems.pop().map_or_else(layout_error, EditError::Invalid)),
     };
-    if judged.is_err() {
+    if result.is_err() {
         let _ = fs::remove_file(&next);
-        return judged;
+        return result;
     }
     fs::rename(&next, &path)?;
     File::open(dir)?.sync_all()?;
-    judged
+    result
 }
 
-/// The server that has the name of `node` from now on has this number.
+/// Sets the serial number of `node`.
 ///
 /// # Errors
-/// The file stays as it was.
-pub fn serial(dir: &Path, node: &str, serial: u32) -> Result<Cluster, EditError> {
-    let right = |cluster: &Cluster| cluster.node(node).is_some_and(|node| node.serial == serial);
-    let unwritten = || {
-        EditError::Unwritten(
+/// On failure, the file is unchanged.
+pub fn set_serial(dir: &Path, node: &str, serial: u32) -> Result<Cluster, EditError> {
+    let is_applied =
+        |cluster: &Cluster| cluster.node(node).is_some_and(|node| node.serial == serial);
+    let layout_error = || {
+        EditError::UnsupportedLayout(
             format!(" with name = \"{node}\""),
             format!("serial = {serial}"),
         )
     };
-    write(
+    edit_file(
         dir,
         |text| with_serial(text, node, serial),
-        right,
-        unwritten,
+        is_applied,
+        layout_error,
     )
 }
 
-/// A further node, on the networks of the others: `like` are those of one of them.
+/// Adds a node. `like` gives the networks of an existing node, whose roles are copied.
 ///
 /// # Errors
-/// The file stays as it was.
-pub fn node(
+/// On failure, the file is unchanged.
+pub fn add_node(
     dir: &Path,
     name: &str,
     addresses: &[IpAddr],
     like: &[Network],
 ) -> Result<Cluster, EditError> {
-    let one = |(address, like): (&IpAddr, &Network)| match (like.heartbeat, like.replication) {
-        (true, false) => format!("{{ bind = \"{address}\", roles = [\"heartbeat\"] }}"),
-        (false, true) => format!("{{ bind = \"{address}\", roles = [\"replication\"] }}"),
-        _ => format!("\"{address}\""),
-    };
-    let addresses: Vec<String> = addresses.iter().zip(like).map(one).collect();
+    let format_address =
+        |(address, like): (&IpAddr, &Network)| match (like.heartbeat, like.replication) {
+            (true, false) => format!("{{ bind = \"{address}\", roles = [\"heartbeat\"] }}"),
+            (false, true) => format!("{{ bind = \"{address}\", roles = [\"replication\"] }}"),
+            _ => format!("\"{address}\""),
+        };
+    let addresses: Vec<String> = addresses.iter().zip(like).map(format_address).collect();
     let table = format!(
         "[[node]]\nname = {}\naddresses = [{}]\n",
         toml_string(name),
         addresses.join(", ")
     );
-    let unwritten = || EditError::Unwritten(String::new(), table.replace('\n', " "));
-    write(
+    let layout_error = || EditError::UnsupportedLayout(String::new(), table.replace('\n', " "));
+    edit_file(
         dir,
         |text| with_node(text, &table),
         |cluster| cluster.node(name).is_some(),
-        unwritten,
+        layout_error,
     )
 }
 
-/// A witness decides between isolated nodes from now on. Its key lies beside the file.
+/// Adds a witness as the quorum. `key_file` is relative to `dir`.
 ///
 /// # Errors
-/// The file stays as it was.
-pub fn witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cluster, EditError> {
+/// On failure, the file is unchanged.
+pub fn add_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cluster, EditError> {
     let table = format!(
         "\n[quorum]\nkind = \"witness\"\naddress = \"{address}\"\nkey_file = {}\n",
         toml_string(key_file)
     );
-    let right = |cluster: &Cluster| matches!(&cluster.quorum, Some(Quorum::Witness { address: found, .. }) if *found == address);
-    write(
+    let is_applied = |cluster: &Cluster| matches!(&cluster.quorum, Some(Quorum::Witness { address: found, .. }) if *found == address);
+    edit_file(
         dir,
         |text| Some(format!("{}\n{table}", text.trim_end_matches('\n'))),
-        right,
+        is_applied,
         || {
             EditError::Io(io::Error::other(
-                "a [quorum] cannot be added to cluster.toml: write it there by hand",
+                "cannot add [quorum] to cluster.toml; add it by hand",
             ))
         },
     )
 }
 
-/// A `cluster.toml` of these nodes, each with its addresses in the order of networks. It loads as it is when the names
-/// and the addresses are sound (see [`super::load_cluster`]).
+/// Generates a `cluster.toml` for `nodes`, with each node's addresses in network order.
+///
+/// The result loads unchanged if the names and addresses are valid (see [`super::load_cluster`]).
 pub fn cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAddr>]) -> String {
-    let mut text = format!("{HEAD}name = {}\n{TOP}", toml_string(name));
+    let mut text = format!(
+        "{TEMPLATE_HEADER}name = {}\n{TEMPLATE_SETTINGS}",
+        toml_string(name)
+    );
     let none = Vec::new();
-    for (place, node) in nodes.iter().enumerate() {
+    for (index, node) in nodes.iter().enumerate() {
         let addresses: Vec<String> = addresses
-            .get(place)
+            .get(index)
             .unwrap_or(&none)
             .iter()
             .map(|address| format!("\"{address}\""))
@@ -219,36 +233,39 @@ pub fn cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAddr>]) -
             "\n[[node]]\nname = {name}\naddresses = [{}]\n",
             addresses.join(", ")
         )
-        .expect("a string takes everything");
+        .expect("writing to a String cannot fail");
     }
-    text + BELOW
+    text + TEMPLATE_OPTIONAL_TABLES
 }
 
-const HEAD: &str = "\
-# The cluster: the same file on every node. `understudy config check` finds mistakes, `understudy config push` carries
-# it to the other nodes. Every key is explained in docs/configuration.md.
+const TEMPLATE_HEADER: &str = "# Cluster configuration. This file must be identical on every node.
+# Validate it with `understudy config check` and distribute it with `understudy config push`.
+# docs/configuration.md describes every key.
 schema = 1
 ";
 
-const TOP: &str = "\
-# Whoever has it is root on every node. Other machines get it by `understudy invite`. Relative to this directory.
+const TEMPLATE_SETTINGS: &str = "# The cluster key, relative to this directory. Keep it secret: it grants root access to every node.
+# `understudy invite` copies it to other machines.
 key_file = \"cluster.key\"
-# How soon silence counts as a failure: fast (0.25 s), lan (1.5 s), virtual (13 s: machines that are paused), wan (7.5 s).
+
+# The failure detection time: fast (0.25 s), lan (1.5 s), wan (7.5 s), or virtual (13 s, for
+# virtual machines that may be paused).
 profile = \"lan\"
 
-# Single times of the profile can be set, for example:
+# Individual times of the profile can be overridden, for example:
 # [times]
-# degrade = \"1s\"         # silence after which the primary asks to go on alone
-# promote = \"1500ms\"     # silence after which the secondary asks to take over
+# degrade = \"1s\"         # silence after which the primary requests to continue degraded
+# promote = \"1500ms\"     # silence after which the secondary requests promotion
 
-# Every node, each with its IP addresses in the same order of networks. Two networks are better than one: losing one of
-# them changes nothing. An address can also be a table:
+# The nodes. List the IP addresses of each node in the same order of networks. With two networks,
+# the cluster tolerates the loss of one. An address can also be a table:
 #   { bind = \"192.168.0.1\", advertise = \"203.0.113.1\", roles = [\"heartbeat\", \"replication\"] }
 ";
 
-const BELOW: &str = "
-# Who decides when the nodes do not hear each other. Without it both go on, and what one of them wrote meanwhile is kept
-# aside when they meet again. With a witness on a third machine only one goes on:
+const TEMPLATE_OPTIONAL_TABLES: &str = "
+# The quorum arbitrates when the nodes cannot reach each other. Without one, both nodes continue
+# (split brain), and the changes of one node are saved as a conflict copy when they reconnect.
+# With a witness on a third machine, only one node continues:
 # [quorum]
 # kind = \"witness\"
 # address = \"10.0.0.9:7409\"
@@ -257,26 +274,28 @@ const BELOW: &str = "
 # [ports]
 # heartbeat = 7400       # UDP
 # control = 7400         # TCP: control and replication
-# http = 7480            # TCP: health answers
-# console = 7482         # TCP: the console, `understudy console`; 0: none
+# http = 7480            # TCP: health checks
+# console = 7482         # TCP: web console (`understudy console`); 0 disables it
 
-# A program that makes sure that another node is off before its modules are taken over; gets UNDERSTUDY_NODE.
-# Without a quorum, it also decides between isolated nodes: the second node waits for `delay`, so the first survives.
+# A fence agent powers off the node named in UNDERSTUDY_NODE before its modules are taken over.
+# Without a quorum, it also arbitrates between isolated nodes: the second node waits for `delay`,
+# so the first survives.
 # [fence]
 # command = [\"/usr/local/sbin/power-off\"]
 # timeout = \"30s\"
 # delay = \"5s\"
 
-# Who is told when a module moves, is unprotected, is down, and when that is over. To see whether it arrives: understudy notify test
+# Notifications are sent when a module moves, is unprotected or is down, and when it recovers.
+# Test them with `understudy notify test`.
 # [notify]
-# command = [\"/usr/local/bin/tell\"]
+# command = [\"/usr/local/bin/notify\"]
 # webhook = \"https://ntfy.sh/your-topic\"
 # webhook_body = \"{text}\"
 # mail_server = \"smtps://user:password@mail.example.org\"
 # mail_from = \"understudy@example.org\"
 # mail_to = [\"you@example.org\"]
 
-# Metrics and status for other hosts; this host has them on the http port without this.
+# Metrics and status for other hosts. Local clients can always use the http port.
 # [http]
 # tls_port = 7443
 # certificate = \"http.pem\"
@@ -293,19 +312,19 @@ mod tests {
                         [[node]]\naddresses = [\n  \"10.0.0.2\", # the only one\n]\nname = \"ab\" # second\n\n# Of all nodes.\n[ports]\nhttp = 7481";
 
     #[test]
-    fn only_that_line_changes_and_the_second_time_it_is_replaced() {
+    fn set_serial_changes_only_one_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(CLUSTER_FILE);
         fs::write(&path, TEXT).unwrap();
-        assert_eq!(serial(dir.path(), "ab", 7).unwrap().nodes[1].serial, 7);
+        assert_eq!(set_serial(dir.path(), "ab", 7).unwrap().nodes[1].serial, 7);
         let once = fs::read_to_string(&path).unwrap();
         assert_eq!(once, TEXT.replace("# second\n", "# second\nserial = 7\n"));
-        assert_eq!(serial(dir.path(), "ab", 9).unwrap().nodes[1].serial, 9);
+        assert_eq!(set_serial(dir.path(), "ab", 9).unwrap().nodes[1].serial, 9);
         assert_eq!(
             fs::read_to_string(&path).unwrap(),
             once.replace('7', "9").replace("9481", "7481")
         );
-        let cluster = serial(dir.path(), "a", 3).unwrap();
+        let cluster = set_serial(dir.path(), "a", 3).unwrap();
         assert_eq!(
             (
                 cluster.nodes[0].serial,
@@ -315,26 +334,26 @@ mod tests {
             (3, 9, 7481)
         );
         assert!(
-            serial(dir.path(), "b", 3)
+            set_serial(dir.path(), "b", 3)
                 .unwrap_err()
                 .to_string()
                 .contains("write serial = 3")
         );
         fs::write(&path, "schema = 1\n[[node]]\nname = \"a\"").unwrap();
         assert!(matches!(
-            serial(dir.path(), "a", 3),
-            Err(EditError::Unsound(_))
+            set_serial(dir.path(), "a", 3),
+            Err(EditError::Invalid(_))
         ));
         assert_eq!(
             fs::read_to_string(&path).unwrap(),
             "schema = 1\n[[node]]\nname = \"a\"",
-            "nothing was changed"
+            "the file must be unchanged"
         );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_node_and_a_witness_are_added_where_people_look_for_them() {
+    fn node_and_witness_are_inserted_in_place() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(CLUSTER_FILE);
         fs::write(&path, TEXT).unwrap();
@@ -342,7 +361,7 @@ mod tests {
             .networks
             .clone();
         let address: IpAddr = "10.0.0.3".parse().unwrap();
-        let cluster = node(dir.path(), "third", &[address], &like).unwrap();
+        let cluster = add_node(dir.path(), "third", &[address], &like).unwrap();
         assert_eq!(cluster.nodes[2].networks[0].advertise, address);
         let added = "# second\n\n[[node]]\nname = \"third\"\naddresses = [\"10.0.0.3\"]\n\n# Of all nodes.\n";
         assert_eq!(
@@ -350,29 +369,35 @@ mod tests {
             TEXT.replace("# second\n\n# Of all nodes.\n", added)
         );
         assert!(matches!(
-            node(dir.path(), "third", &["10.0.0.4".parse().unwrap()], &like),
-            Err(EditError::Unsound(_))
+            add_node(dir.path(), "third", &["10.0.0.4".parse().unwrap()], &like),
+            Err(EditError::Invalid(_))
         ));
         assert!(matches!(
-            node(dir.path(), "fourth", &[address], &like),
-            Err(EditError::Unsound(_))
+            add_node(dir.path(), "fourth", &[address], &like),
+            Err(EditError::Invalid(_))
         ));
-        let apart = [Network {
+        let heartbeat_only = [Network {
             replication: false,
             ..like[0].clone()
         }];
         assert!(
             matches!(
-                node(dir.path(), "fourth", &["10.0.0.4".parse().unwrap()], &apart),
-                Err(EditError::Unsound(_))
+                add_node(
+                    dir.path(),
+                    "fourth",
+                    &["10.0.0.4".parse().unwrap()],
+                    &heartbeat_only
+                ),
+                Err(EditError::Invalid(_))
             ),
-            "other roles"
+            "the network roles differ"
         );
-        let cluster = witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").unwrap();
+        let cluster =
+            add_witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").unwrap();
         assert_eq!((cluster.nodes.len(), cluster.ports.http), (3, 7481));
         assert!(
-            witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").is_err(),
-            "there is one"
+            add_witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").is_err(),
+            "a quorum already exists"
         );
     }
 
@@ -389,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn it_loads_as_it_is() {
+    fn template_loads_unchanged() {
         let cluster = load(&template());
         assert_eq!(cluster.name, "shop");
         assert_eq!(cluster.nodes.len(), 2);
@@ -401,9 +426,9 @@ mod tests {
         );
     }
 
-    /// What it offers in comments is as sound as what it says.
+    /// The commented-out examples must be valid too.
     #[test]
-    fn it_loads_with_every_comment_taken_away() {
+    fn template_loads_with_all_examples_uncommented() {
         let is_key = |line: &&str| {
             line.starts_with("# [")
                 || line
@@ -415,7 +440,8 @@ mod tests {
             .map(|line| if is_key(&line) { &line[2..] } else { line })
             .flat_map(|line| [line, "\n"])
             .collect();
-        // A table ends what is at the top: the nodes follow the times as they do in the template.
+        // A table header ends the top-level keys, so `[times]` must come after them and before the
+        // nodes, as it does in the template.
         let cluster = load(&text);
         assert!(cluster.quorum.is_some() && cluster.fence.is_some() && cluster.http.tls.is_some());
         assert!(cluster.notify.command.is_some() && cluster.notify.webhook.is_some());

@@ -1,7 +1,8 @@
-//! What an administrator writes: `cluster.toml`, and `modules/NAME/module.toml` with the module's scripts beside it.
+//! The configuration: `cluster.toml`, and `modules/NAME/module.toml` with the module's scripts next
+//! to it.
 //!
-//! These are the values after validation: every reference is resolved, every default is filled in, and what is here
-//! can be used without looking again.
+//! These types hold validated values. All references are resolved and all defaults are filled in,
+//! so users of the types need no further checks.
 
 pub mod check;
 mod cluster;
@@ -11,45 +12,46 @@ pub mod edit;
 pub mod limits;
 pub mod load;
 mod module;
+mod parse;
 pub mod push;
 mod read;
 pub mod reload;
 mod system;
 #[cfg(test)]
 mod tests;
-mod words;
 
 pub use cluster::{
     Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls,
 };
 pub use load::{load_all, load_cluster, load_module};
 pub use module::{
-    AddressScript, Affinity, Application, Balance, Boot, Check, CheckKind, FailurePolicy, Farm,
-    Launch, LostAddress, Module, ModuleKind, Protocol, Replicate, Timing, VirtualIp,
+    AddressLossPolicy, AddressScript, Affinity, Application, BalanceRule, Boot, Check, CheckKind,
+    CheckTiming, FailurePolicy, Farm, Launch, Module, ModuleKind, Protocol, ReplicateConfig,
+    VirtualIp,
 };
-pub use words::is_name;
+pub use parse::is_name;
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
 
-/// A mistake.
+/// An error in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     pub file: PathBuf,
-    /// In which line, from 1; 0: the file as a whole.
+    /// The line number, starting at 1, or 0 if the error concerns the whole file.
     pub line: usize,
-    /// Which key, with the tables around it (`check.timeout`); empty: none in particular.
+    /// The dotted key, such as `check.timeout`, or empty if the error concerns no particular key.
     pub key: String,
-    /// What is there.
+    /// A description of the value that was found.
     pub found: String,
-    /// What belongs there.
+    /// A description of the expected value.
     pub expected: String,
 }
 
 impl Problem {
-    /// The first one, and how many more there are.
-    pub fn first(problems: &[Problem]) -> String {
+    /// Formats the first problem, followed by the number of further problems.
+    pub fn summarize(problems: &[Problem]) -> String {
         let first = problems
             .first()
             .map(ToString::to_string)

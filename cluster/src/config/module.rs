@@ -1,4 +1,4 @@
-//! `modules/NAME/module.toml`: the same file on every node of the module.
+//! The settings in `modules/NAME/module.toml`. The file is identical on all nodes of the module.
 
 use super::cluster::Cluster;
 use crate::NodeId;
@@ -11,74 +11,77 @@ use vip::farm;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Module {
-    /// The folder's name.
+    /// The module's name, which is the name of its directory.
     pub name: String,
-    /// The folder, with the scripts.
-    pub folder: PathBuf,
-    /// What it is.
+    /// The module's configuration directory, which contains its scripts.
+    pub dir: PathBuf,
+    /// The kind of module.
     pub kind: ModuleKind,
-    /// Where it may run: two for a mirror, one for a service, 2 to 32 for a farm.
+    /// The nodes on which it may run: two for a mirror, one for a service, 2 to 32 for a farm.
     pub nodes: Vec<NodeId>,
-    /// Where it should run.
+    /// The preferred primary.
     pub preferred: Option<NodeId>,
-    /// It returns there by itself once in sync.
+    /// Whether the module returns to the preferred node automatically once that node is in sync.
     pub failback: bool,
-    /// Whether it starts with the node.
+    /// Whether the module starts when the node boots.
     pub boot: Boot,
-    /// Modules that must serve on this node before this one starts here.
+    /// The modules that must be serving on a node before this one starts there.
     pub depends_on: Vec<String>,
-    /// When a write is acknowledged (mirror).
+    /// The point at which a write is acknowledged (mirrors only).
     pub ack: Ack,
-    /// What is replicated (mirror): one consistency group.
-    pub replicate: Vec<Replicate>,
-    /// Most bytes per second of a resync; none: what link and disks leave.
+    /// The replicated directories, which form one consistency group (mirrors only).
+    pub replicate: Vec<ReplicateConfig>,
+    /// The maximum resync rate in bytes per second. `None` means unlimited.
     pub resync_max_rate: Option<u64>,
-    /// Bytes that the last consistent state of a secondary may take while its resync runs; 0 for none, none for the usual.
-    pub keep_budget: Option<u64>,
-    /// Keep a CPU's sleep states out of the write path.
+    /// The maximum size of the secondary's pre-resync snapshot in bytes. 0 disables the snapshot,
+    /// and `None` selects the default.
+    pub snapshot_budget: Option<u64>,
+    /// Whether to keep CPUs out of sleep states, to reduce write latency.
     pub low_latency: bool,
     /// The preferred transport for the replication stream.
     pub transport: fsrepl::transport::Transport,
-    /// Idmapped mounts may be made of its directories.
+    /// Whether idmapped mounts of the directories are allowed.
     pub idmap: bool,
-    /// A primary that lost its memory in sync starts without its peer (see the failover document).
+    /// Whether a primary that crashed while in sync may start without its peer (see the failover
+    /// documentation).
     pub start_after_power_cut: bool,
-    /// Addresses that go with the module.
+    /// The virtual addresses that move with the module.
     pub virtual_ips: Vec<VirtualIp>,
-    /// What runs; none: only data and addresses.
+    /// The application, or `None` if the module has only data and addresses.
     pub application: Option<Application>,
-    /// What is looked at while it runs.
+    /// The health checks that run while the module is running.
     pub checks: Vec<Check>,
-    /// A script that prints what must be the same on both nodes and is not replicated.
-    pub alike: Option<PathBuf>,
-    /// The module's own, for its scripts.
+    /// The drift check: a script that prints state that is not replicated but must be identical on
+    /// both nodes.
+    pub drift_check: Option<PathBuf>,
+    /// User-defined environment variables for the module's scripts.
     pub variables: BTreeMap<String, String>,
-    /// Only for farms.
+    /// The farm settings (farms only).
     pub farm: Option<Farm>,
-    /// Digest of the folder, for comparing nodes.
+    /// The digest of the module's directory, used to compare nodes.
     pub digest: String,
 }
 
 impl Module {
-    /// The names of its engines, one for each directory. The first has the module's, which no other can: a name of a module has
-    /// no colon.
-    pub fn engines(&self) -> Vec<String> {
-        let name = |(place, replicate): (usize, &Replicate)| match place {
+    /// Returns the names of the module's engines, one for each directory. The first is the module's
+    /// name. The others contain a colon, so they cannot collide with a module name.
+    pub fn engine_names(&self) -> Vec<String> {
+        let name = |(index, replicate): (usize, &ReplicateConfig)| match index {
             0 => self.name.clone(),
             _ => format!("{}:{}", self.name, replicate.name),
         };
         self.replicate.iter().enumerate().map(name).collect()
     }
 
-    /// What the address code is told, if this is a farm.
+    /// Returns the settings for the `vip` crate, or `None` if this is not a farm.
     pub fn farm_settings(&self, cluster: &Cluster) -> Option<farm::Settings> {
-        let own = self.farm.as_ref()?;
-        let server = |(at, &id): (usize, &NodeId)| farm::Server {
+        let config = self.farm.as_ref()?;
+        let server = |(index, &id): (usize, &NodeId)| farm::Server {
             name: cluster.name_of(id).to_owned(),
-            weight: own.weights[at],
-            priority: own.priorities.as_ref().map_or(0, |all| all[at]),
+            weight: config.weights[index],
+            priority: config.priorities.as_ref().map_or(0, |all| all[index]),
         };
-        let rule = |balance: &Balance| farm::Rule {
+        let rule = |balance: &BalanceRule| farm::Rule {
             name: balance.name.clone(),
             protocol: match balance.protocol {
                 Protocol::Tcp => farm::Protocol::Tcp,
@@ -97,14 +100,14 @@ impl Module {
         };
         Some(farm::Settings {
             servers: self.nodes.iter().enumerate().map(server).collect(),
-            mode: if own.priorities.is_some() {
+            mode: if config.priorities.is_some() {
                 farm::Mode::Chain
             } else {
                 farm::Mode::Spread
             },
             addresses: self.virtual_ips.iter().map(address).collect(),
-            rules: own.balance.iter().map(rule).collect(),
-            lost_after: own.lost_after,
+            rules: config.balance.iter().map(rule).collect(),
+            lost_after: config.lost_after,
             ..farm::Settings::new(&self.name, &[])
         })
     }
@@ -116,219 +119,222 @@ pub enum ModuleKind {
     Mirror,
     /// One service on several nodes behind one address.
     Farm,
-    /// One node, restart only.
+    /// An application on one node, which is only restarted in place.
     Service,
 }
 
-/// Whether a module starts with the node.
+/// Whether a module starts when the node boots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Boot {
-    /// Always.
+    /// Always start.
     On,
-    /// Never by itself.
+    /// Never start automatically.
     Off,
-    /// As it was.
+    /// Restore the state from before the reboot.
     Last,
 }
 
 /// One replicated directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replicate {
-    /// For sentences.
+pub struct ReplicateConfig {
+    /// The name used in messages.
     pub name: String,
-    /// Absolute.
+    /// The absolute path.
     pub directory: PathBuf,
-    /// Anchored patterns of paths that stay local.
+    /// Anchored patterns of the paths that are not replicated.
     pub exclude: Vec<String>,
-    /// Relative paths that must be there before the module starts as primary.
+    /// Relative paths that must exist before the module starts as primary.
     pub require: Vec<PathBuf>,
 }
 
 /// One virtual address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualIp {
-    /// For sentences.
+    /// The name used in messages.
     pub name: String,
     pub address: IpAddr,
-    /// Length of the network's prefix.
+    /// The prefix length of the network.
     pub prefix: u8,
-    /// None: found by subnet.
+    /// The interface, or `None` to select it by subnet.
     pub interface: Option<String>,
-    /// What happens when somebody takes it off the interface.
-    pub on_loss: LostAddress,
-    /// TCP connections to it are reset when it is given up.
+    /// The policy if the address is removed from the interface.
+    pub on_loss: AddressLossPolicy,
+    /// Whether TCP connections to the address are reset when it is released.
     pub reset_connections: bool,
-    /// Moves it (a cloud's route, an elastic address) in place of an interface of this node.
+    /// A script that moves the address (such as a cloud route or an elastic IP) instead of adding
+    /// it to a local interface.
     pub script: Option<AddressScript>,
 }
 
-/// What moves an address that is on no interface.
+/// The script that moves an address that is not on a local interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressScript {
     /// The executable.
     pub file: PathBuf,
-    /// Killed when it takes longer.
+    /// The time after which the script is killed.
     pub timeout: Duration,
 }
 
-/// What the loss of an address means.
+/// The policy for a lost virtual address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LostAddress {
-    /// It is put back.
+pub enum AddressLossPolicy {
+    /// Restore the address.
     Restore,
-    /// A failure, as of a check with `failover`.
+    /// Treat the loss like a failed check with `on_failure = "failover"`.
     Failover,
 }
 
-/// What runs.
+/// The module's application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Application {
-    /// How.
+    /// The launch method.
     pub launch: Launch,
     /// A script that reports the application's units and running instances (mirrors only).
     pub probe: Option<PathBuf>,
-    /// Longest until it is started.
+    /// The maximum time that starting may take.
     pub start_timeout: Duration,
-    /// Longest until it is stopped; then it is forced.
+    /// The maximum time that stopping may take before it is forced.
     pub stop_timeout: Duration,
-    /// Failures within `restart_window` that are answered by a restart in place.
+    /// The number of failures within `restart_window` that are handled by a restart in place.
     pub max_restarts: usize,
-    /// See there.
+    /// The period over which `max_restarts` is counted.
     pub restart_window: Duration,
 }
 
 /// How an application is started and stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Launch {
-    /// Executables in the module's folder.
+    /// Executables in the module's directory.
     Scripts {
-        /// Returns when the application is started.
+        /// Exits once the application has started.
         start: PathBuf,
-        /// Called again with `UNDERSTUDY_FORCE=1` when the application outlives `stop_timeout`.
+        /// Stops the application. It is called again with `UNDERSTUDY_FORCE=1` if the application
+        /// outlives `stop_timeout`.
         stop: PathBuf,
     },
-    /// A program in the foreground, watched.
+    /// A supervised program that runs in the foreground.
     Run(Vec<String>),
-    /// A unit of systemd.
+    /// A systemd unit.
     Unit(String),
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Check {
-    /// For sentences.
+    /// The name used in messages.
     pub name: String,
-    /// What is looked at.
+    /// The kind and target of the check.
     pub kind: CheckKind,
-    /// How often.
-    pub timing: Timing,
-    /// What follows.
+    /// The schedule and thresholds.
+    pub timing: CheckTiming,
+    /// The action when the check fails.
     pub on_failure: FailurePolicy,
 }
 
-/// When a check runs and when it counts.
+/// The schedule and thresholds of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// Between starts.
+pub struct CheckTiming {
+    /// The time between the starts of two runs.
     pub interval: Duration,
-    /// A check that hangs is a failed check.
+    /// The time after which a run counts as failed.
     pub timeout: Duration,
-    /// Successes in a row until it passes.
+    /// The number of consecutive successes after which the check passes.
     pub rise: u32,
-    /// Failures in a row until it fails.
+    /// The number of consecutive failures after which the check fails.
     pub fall: u32,
-    /// After the application started, failures do not count for so long.
+    /// The time after the application's start during which failures are ignored.
     pub grace: Duration,
 }
 
-/// What is looked at.
+/// The kind and target of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckKind {
-    /// A connection is accepted.
+    /// Passes if a TCP connection is accepted.
     Tcp {
-        /// At each of them.
+        /// The addresses, each of which must accept a connection.
         addresses: Vec<SocketAddr>,
     },
-    /// An address answers.
+    /// Passes if an address responds to a ping.
     Ping {
-        /// Which.
+        /// The address to ping.
         address: IpAddr,
     },
-    /// An interface is up with a carrier.
+    /// Passes if an interface is up and has a carrier.
     Interface {
-        /// Which.
+        /// The interface's name.
         interface: String,
     },
-    /// A process of that name runs.
+    /// Passes if processes with a given name are running.
     Process {
-        /// As in /proc/PID/comm, or the base name of its program.
+        /// The name in `/proc/PID/comm`, or the base name of the program.
         process: String,
-        /// At least so many.
+        /// The minimum number of processes.
         count: usize,
     },
-    /// A URL answers.
+    /// Passes if a URL returns the expected response.
     Http {
-        /// `http://…`.
+        /// An `http://` URL.
         url: String,
-        /// Of the answer; none: 200 to 399.
+        /// The expected status code. `None` accepts 200 to 399.
         status: Option<u16>,
-        /// Must be in the body.
+        /// Text that the body must contain.
         contains: Option<String>,
     },
-    /// A unit of systemd is active.
+    /// Passes if a systemd unit is active.
     Unit {
-        /// Which.
+        /// The unit's name.
         unit: String,
     },
-    /// A script in the module's folder exits with 0.
+    /// Passes if a script in the module's directory exits with 0.
     Script {
-        /// Which.
+        /// The script's path.
         script: PathBuf,
     },
-    /// Another module on this node serves.
+    /// Passes if another module is serving on this node.
     Module {
-        /// Which.
+        /// The other module's name.
         module: String,
     },
 }
 
-/// What a failing check asks for.
+/// The action to take when a check fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailurePolicy {
     /// Restart in place, within the restart budget.
     Restart,
-    /// Let the other node serve.
+    /// Fail over to the other node.
     Failover,
-    /// Stop here.
+    /// Stop the module on this node.
     Stop,
-    /// Serve nothing until it passes.
+    /// Stop serving until the check passes.
     Wait,
-    /// Say so.
+    /// Only log the failure.
     Log,
 }
 
-/// What only farms have.
+/// The farm-only settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Farm {
-    /// Rules.
-    pub balance: Vec<Balance>,
-    /// Weight of each node of the module, in the order of `nodes`; 1 unless set, 0 = drained.
+    /// The load-balancing rules.
+    pub balance: Vec<BalanceRule>,
+    /// The weight of each node, in the order of `nodes`. The default is 1, and 0 drains the node.
     pub weights: Vec<u32>,
-    /// A chain instead of a spread: the highest living priority serves everything. In the order of `nodes`.
+    /// The priority of each node, in the order of `nodes`. If set, the live node with the highest
+    /// priority serves all traffic.
     pub priorities: Option<Vec<u32>>,
-    /// Silence after which a member is lost.
+    /// The time without a heartbeat after which a member is considered lost.
     pub lost_after: Duration,
 }
 
-/// One rule of a farm.
+/// One load-balancing rule of a farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Balance {
-    /// For sentences.
+pub struct BalanceRule {
+    /// The name used in messages.
     pub name: String,
-    /// Which.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// Which.
+    /// The destination port.
     pub port: u16,
-    /// What goes to one server.
+    /// The unit of traffic that is assigned to one server.
     pub affinity: Affinity,
 }
 
@@ -341,11 +347,11 @@ pub enum Protocol {
     Udp,
 }
 
-/// What goes to one server.
+/// The unit of traffic that is assigned to one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Affinity {
-    /// All of a client.
+    /// All connections of a client go to the same server.
     ClientIp,
-    /// Each connection by itself.
+    /// Each connection is assigned independently.
     ClientPort,
 }

@@ -1,10 +1,12 @@
-//! The configuration on its way to another node: `cluster.toml` and the modules' folders, without any key.
+//! Transfers the configuration to another node: `cluster.toml` and the module directories, without
+//! any keys.
 //!
-//! What arrives replaces the former configuration as a whole or not at all: a new folder is made beside it, judged as
-//! any configuration is, and exchanged for it. What never travels (keys, certificates, whatever else lies there) stays.
+//! A received configuration replaces the previous one atomically. It is written to a new directory
+//! next to the old one, validated like any other configuration, and then exchanged with it. Files
+//! that are never transferred (keys, certificates and any other files) are preserved.
 
-use super::load::{self, CLUSTER_FILE, MODULES, folder_files, module_names};
-use super::{Cluster, Problem, Quorum, limits, words};
+use super::load::{self, CLUSTER_FILE, MODULES_DIR, list_module_files, module_names};
+use super::{Cluster, Problem, Quorum, limits, parse};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,108 +16,109 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
-/// How a file with keys of ours begins, whatever its version.
-const KEYS: &[u8] = b"understudy-keys ";
-/// What PEM calls a key.
-const PRIVATE: &[u8] = b"PRIVATE KEY-----";
+/// The prefix of an `understudy` key file, in every version.
+const KEY_FILE_PREFIX: &[u8] = b"understudy-keys ";
+/// The end of the PEM header of a private key.
+const PEM_PRIVATE_KEY: &[u8] = b"PRIVATE KEY-----";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileImage {
-    /// Relative to the configuration directory.
+    /// The path relative to the configuration directory.
     pub path: String,
-    /// Permission bits: 0755 for what is executable, else 0644.
+    /// The permission bits: 0755 for executables and 0644 otherwise, or 0700 and 0600 for files
+    /// that only the owner may read.
     pub mode: u32,
-    /// Content.
+    /// The file's content.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
 
-/// Why a configuration cannot be sent or taken.
+/// The reason why a configuration cannot be sent or installed.
 #[derive(Debug, thiserror::Error)]
 pub enum PushError {
-    /// The system refused.
-    #[error("cannot {what} {}: {source}", .path.display())]
+    /// A file operation failed.
+    #[error("cannot {operation} {}: {source}", .path.display())]
     Io {
-        /// What was tried.
-        what: &'static str,
-        /// With which file.
+        /// The failed operation.
+        operation: &'static str,
+        /// The affected file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Something that does not travel.
-    #[error("{path}: {why}")]
+    /// A file cannot be transferred.
+    #[error("{path}: {reason}")]
     Refused {
-        /// What.
+        /// The affected file.
         path: String,
-        /// Why, and what would do.
-        why: String,
+        /// The reason and the remedy.
+        reason: String,
     },
-    /// What arrived is no sound configuration.
-    #[error("what was sent is no sound configuration: {}", Problem::first(.0))]
-    Unsound(Vec<Problem>),
+    /// The received configuration is invalid.
+    #[error("the received configuration is invalid: {}", Problem::summarize(.0))]
+    Invalid(Vec<Problem>),
 }
 
-fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PushError {
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PushError {
     move |source| PushError::Io {
-        what,
+        operation,
         path: path.into(),
         source,
     }
 }
 
-fn refused(path: impl AsRef<Path>, why: impl Into<String>) -> PushError {
+fn refused(path: impl AsRef<Path>, reason: impl Into<String>) -> PushError {
     PushError::Refused {
         path: path.as_ref().display().to_string(),
-        why: why.into(),
+        reason: reason.into(),
     }
 }
 
-/// What travels of a configuration directory, in order. Hidden files, editors' copies and files with private keys do
-/// not.
+/// Returns the transferable files of a configuration directory, sorted by path. Hidden files,
+/// editor backups and files with private keys are omitted.
 pub fn pack(dir: &Path) -> Result<Vec<FileImage>, PushError> {
-    let mut images = vec![image(dir, Path::new(CLUSTER_FILE), false)?];
-    for name in module_names(dir).map_err(|problem| PushError::Unsound(vec![problem]))? {
-        let folder = Path::new(MODULES).join(name);
-        for (path, executable) in
-            folder_files(&dir.join(&folder)).map_err(|why| refused(&folder, why))?
+    let mut images = vec![read_image(dir, Path::new(CLUSTER_FILE), false)?];
+    for name in module_names(dir).map_err(|problem| PushError::Invalid(vec![problem]))? {
+        let directory = Path::new(MODULES_DIR).join(name);
+        for (path, executable) in list_module_files(&dir.join(&directory))
+            .map_err(|reason| refused(&directory, reason))?
         {
-            images.push(image(dir, &folder.join(path), executable)?);
+            images.push(read_image(dir, &directory.join(path), executable)?);
         }
     }
     images.retain(|image| !is_secret(&image.bytes));
     images.sort_by(|a, b| a.path.cmp(&b.path));
-    bounded(&images)?;
+    check_size_limits(&images)?;
     Ok(images)
 }
 
-fn image(dir: &Path, path: &Path, executable: bool) -> Result<FileImage, PushError> {
+fn read_image(dir: &Path, path: &Path, executable: bool) -> Result<FileImage, PushError> {
     let name = path
         .to_str()
-        .ok_or_else(|| refused(path, "a name that is no UTF-8: rename the file"))?;
+        .ok_or_else(|| refused(path, "the name is not valid UTF-8: rename the file"))?;
     let mut bytes = Vec::new();
-    let file = File::open(dir.join(path)).map_err(io("open", path))?;
-    // What only root may read stays so: a webhook's address is a secret.
+    let file = File::open(dir.join(path)).map_err(io_error("open", path))?;
+    // Preserve owner-only permissions, because a file may contain a secret such as a webhook URL.
     let private = file
         .metadata()
-        .map_err(io("examine", path))?
+        .map_err(io_error("stat", path))?
         .permissions()
         .mode()
         & 0o044
         == 0;
-    file.take(limits::PUSH_FILE + 1)
+    file.take(limits::MAX_PUSH_FILE_BYTES + 1)
         .read_to_end(&mut bytes)
-        .map_err(io("read", path))?;
+        .map_err(io_error("read", path))?;
     Ok(FileImage {
         path: name.into(),
-        mode: mode(executable, private),
+        mode: file_mode(executable, private),
         bytes,
     })
 }
 
-fn mode(executable: bool, private: bool) -> u32 {
-    let most = if executable { 0o755 } else { 0o644 };
-    most & if private { 0o700 } else { 0o777 }
+fn file_mode(executable: bool, private: bool) -> u32 {
+    let base_mode = if executable { 0o755 } else { 0o644 };
+    base_mode & if private { 0o700 } else { 0o777 }
 }
 
 fn is_secret(bytes: &[u8]) -> bool {
@@ -123,89 +126,101 @@ fn is_secret(bytes: &[u8]) -> bool {
         .split(|byte| *byte == b'\n')
         .find(|line| !line.is_empty() && line[0] != b'#')
         .unwrap_or_default();
-    first.starts_with(KEYS) || first.windows(PRIVATE.len()).any(|window| window == PRIVATE)
+    first.starts_with(KEY_FILE_PREFIX)
+        || first
+            .windows(PEM_PRIVATE_KEY.len())
+            .any(|window| window == PEM_PRIVATE_KEY)
 }
 
-fn bounded(images: &[FileImage]) -> Result<(), PushError> {
+fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
     if let Some(large) = images
         .iter()
-        .find(|image| image.bytes.len() as u64 > limits::PUSH_FILE)
+        .find(|image| image.bytes.len() as u64 > limits::MAX_PUSH_FILE_BYTES)
     {
         return Err(refused(
             &large.path,
-            "larger than 1 MiB: keep what is no configuration outside the module's folder",
+            "larger than 1 MiB: move files that are not configuration out of the module's directory",
         ));
     }
     if images
         .iter()
         .map(|image| image.bytes.len() as u64)
         .sum::<u64>()
-        > limits::PUSH_ALL
+        > limits::MAX_PUSH_TOTAL_BYTES
     {
         return Err(refused(
-            MODULES,
-            "more than 16 MiB in all: keep what is no configuration outside the modules' folders",
+            MODULES_DIR,
+            "more than 16 MiB in total: move files that are not configuration out of the module directories",
         ));
     }
-    if images.len() > limits::MODULES + limits::FOLDER_FILES {
+    if images.len() > limits::MAX_MODULES + limits::MAX_MODULE_FILES {
         return Err(refused(
-            MODULES,
-            "too many files: keep what is no configuration outside the modules' folders",
+            MODULES_DIR,
+            "too many files: move files that are not configuration out of the module directories",
         ));
     }
     Ok(())
 }
 
-/// Makes `dir` hold exactly these files, beside what never travels. The former directory is kept beside it, as
-/// `NAME.previous`, in place of the one before. Nothing is changed when anything fails.
+/// Replaces the transferable files in `dir` with `images`, and preserves all others. The previous
+/// directory is kept as `NAME.previous`, replacing an older backup. If any step up to the exchange
+/// fails, nothing is changed.
 pub fn unpack(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
-    unpack_with(dir, images, &[])
+    unpack_with_keys(dir, images, &[])
 }
 
-/// The same with key files, which only an invitation brings: they lie beside `cluster.toml`, in place of those that are there.
-pub fn unpack_with(dir: &Path, images: &[FileImage], keys: &[FileImage]) -> Result<(), PushError> {
-    bounded(images)?;
-    judge(images)?;
-    judge_keys(keys)?;
-    let dir = dir.canonicalize().map_err(io("find", dir))?;
+/// Like [`unpack`], and also installs key files, which only an invitation carries. They are placed
+/// next to `cluster.toml` and replace files of the same name.
+pub fn unpack_with_keys(
+    dir: &Path,
+    images: &[FileImage],
+    keys: &[FileImage],
+) -> Result<(), PushError> {
+    check_size_limits(images)?;
+    validate_paths(images)?;
+    validate_keys(keys)?;
+    let dir = dir.canonicalize().map_err(io_error("find", dir))?;
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
         return Err(refused(
             &dir,
-            "the root directory cannot be exchanged: use a configuration directory of its own",
+            "the root directory cannot be exchanged: use a dedicated configuration directory",
         ));
     };
     let beside = |before: &str, after: &str| {
-        let mut word = OsString::from(before);
-        word.push(name);
-        word.push(after);
-        parent.join(word)
+        let mut sibling = OsString::from(before);
+        sibling.push(name);
+        sibling.push(after);
+        parent.join(sibling)
     };
     let (next, previous) = (beside(".", ".next"), beside("", ".previous"));
     remove(&next)?;
-    let made = build(&dir, &next, images, keys)
-        .and_then(|()| sound(&dir, &next))
+    let result = build_new_dir(&dir, &next, images, keys)
+        .and_then(|()| validate_config(&dir, &next))
         .and_then(|()| {
             let exchanged = renameat_with(CWD, &next, CWD, &dir, RenameFlags::EXCHANGE);
-            exchanged.map_err(|error| io("exchange (a mount point cannot be)", &dir)(error.into()))
+            exchanged.map_err(|error| {
+                io_error("exchange (not possible for a mount point)", &dir)(error.into())
+            })
         });
-    if let Err(error) = made {
+    if let Err(error) = result {
         let _ = fs::remove_dir_all(&next);
         return Err(error);
     }
-    flush(parent)?;
+    flush_dir(parent)?;
     remove(&previous)?;
-    fs::rename(&next, &previous).map_err(io("keep the former configuration as", &previous))?;
-    flush(parent)
+    fs::rename(&next, &previous)
+        .map_err(io_error("save the previous configuration as", &previous))?;
+    flush_dir(parent)
 }
 
-/// Only paths that [`pack`] makes, each once.
-fn judge(images: &[FileImage]) -> Result<(), PushError> {
+/// Accepts only paths that [`pack`] can produce, each at most once.
+fn validate_paths(images: &[FileImage]) -> Result<(), PushError> {
     let mut paths = BTreeSet::new();
     for image in images {
-        if !is_ours(&image.path) {
+        if !is_transferable_path(&image.path) {
             return Err(refused(
                 &image.path,
-                "neither cluster.toml nor a file in a module's folder",
+                "neither cluster.toml nor a file in a module's directory",
             ));
         }
         if !paths.insert(Path::new(&image.path)) {
@@ -214,52 +229,54 @@ fn judge(images: &[FileImage]) -> Result<(), PushError> {
     }
     for path in &paths {
         if path.ancestors().skip(1).any(|above| paths.contains(above)) {
-            return Err(refused(path, "below something that is a file"));
+            return Err(refused(path, "one of its parent directories is a file"));
         }
     }
     if !paths.contains(Path::new(CLUSTER_FILE)) {
-        return Err(refused(CLUSTER_FILE, "not among what was sent"));
+        return Err(refused(CLUSTER_FILE, "missing from the received files"));
     }
     Ok(())
 }
 
-/// Key files and nothing else, beside `cluster.toml`.
-fn judge_keys(keys: &[FileImage]) -> Result<(), PushError> {
-    let beside = |name: &str| words::is_name(name) && name != CLUSTER_FILE && name != MODULES;
+/// Accepts only key files that belong next to `cluster.toml`.
+fn validate_keys(keys: &[FileImage]) -> Result<(), PushError> {
+    let beside = |name: &str| parse::is_name(name) && name != CLUSTER_FILE && name != MODULES_DIR;
     match keys.iter().enumerate().find(|(at, key)| {
         !beside(&key.path)
             || !is_secret(&key.bytes)
             || keys[..*at].iter().any(|one| one.path == key.path)
     }) {
-        Some((_, key)) => Err(refused(&key.path, "no key file of a cluster")),
+        Some((_, key)) => Err(refused(&key.path, "not a cluster key file")),
         None => Ok(()),
     }
 }
 
-/// The file of keys that lies at `path`, as an invitation takes it along.
-pub fn key(dir: &Path, path: &Path) -> Result<FileImage, PushError> {
-    let dir = std::path::absolute(dir).map_err(io("find", dir))?;
+/// Reads the key file at `path` for inclusion in an invitation.
+pub fn read_key_image(dir: &Path, path: &Path) -> Result<FileImage, PushError> {
+    let dir = std::path::absolute(dir).map_err(io_error("find", dir))?;
     let beside = path
         .strip_prefix(&dir)
         .ok()
         .and_then(Path::to_str)
-        .filter(|name| words::is_name(name));
+        .filter(|name| parse::is_name(name));
     let name = beside.ok_or_else(|| {
-        refused(path, "a key that does not lie beside cluster.toml is not given to others: move it there, and name it in cluster.toml")
+        refused(path, "only a key next to cluster.toml can be sent to other nodes: move it there and update cluster.toml")
     })?;
-    let ring = fsrepl::wire::KeyRing::load(path).map_err(|why| refused(path, why.to_string()))?;
+    let ring =
+        fsrepl::wire::KeyRing::load(path).map_err(|reason| refused(path, reason.to_string()))?;
     drop(ring);
     Ok(FileImage {
         mode: 0o600,
-        ..image(&dir, Path::new(name), false)?
+        ..read_image(&dir, Path::new(name), false)?
     })
 }
 
-fn is_ours(path: &str) -> bool {
+fn is_transferable_path(path: &str) -> bool {
     if path == CLUSTER_FILE {
         return true;
     }
-    // `components` forgives double and trailing slashes and dots within; what it makes of them must be what was sent.
+    // `components` ignores repeated slashes, trailing slashes and inner dots, so the normalised
+    // path must equal the original.
     let parts: Option<Vec<&str>> = Path::new(path)
         .components()
         .map(|part| match part {
@@ -271,9 +288,9 @@ fn is_ours(path: &str) -> bool {
         .collect();
     match parts.as_deref() {
         Some([first, module, rest @ ..]) => {
-            let deep = (1..=limits::DEPTH + 1).contains(&rest.len());
-            *first == MODULES
-                && words::is_name(module)
+            let deep = (1..=limits::MAX_DEPTH + 1).contains(&rest.len());
+            *first == MODULES_DIR
+                && parse::is_name(module)
                 && deep
                 && parts
                     .as_deref()
@@ -283,139 +300,144 @@ fn is_ours(path: &str) -> bool {
     }
 }
 
-fn build(
+fn build_new_dir(
     dir: &Path,
     next: &Path,
     images: &[FileImage],
     keys: &[FileImage],
 ) -> Result<(), PushError> {
-    let as_before = fs::metadata(dir)
-        .map_err(io("examine", dir))?
+    let dir_mode = fs::metadata(dir)
+        .map_err(io_error("stat", dir))?
         .permissions()
         .mode()
         & 0o777;
     DirBuilder::new()
-        .mode(as_before)
+        .mode(dir_mode)
         .create(next)
-        .map_err(io("make", next))?;
-    folder(&next.join(MODULES))?;
-    keep(dir, next, images, keys)?;
+        .map_err(io_error("create", next))?;
+    create_dirs(&next.join(MODULES_DIR))?;
+    link_local_files(dir, next, images, keys)?;
     for key in keys {
         let path = next.join(&key.path);
-        write(&path, &key.bytes, 0o600)?;
-        fsrepl::wire::KeyRing::load(&path).map_err(|why| refused(&key.path, why.to_string()))?;
+        write_file(&path, &key.bytes, 0o600)?;
+        fsrepl::wire::KeyRing::load(&path)
+            .map_err(|reason| refused(&key.path, reason.to_string()))?;
     }
-    let mut folders = BTreeSet::from([next.to_owned(), next.join(MODULES)]);
+    let mut directories = BTreeSet::from([next.to_owned(), next.join(MODULES_DIR)]);
     for image in images {
         let path = next.join(&image.path);
         if let Some(above) = path.parent() {
-            folder(above)?;
-            folders.extend(
+            create_dirs(above)?;
+            directories.extend(
                 above
                     .ancestors()
                     .take_while(|at| *at != next)
                     .map(Path::to_owned),
             );
         }
-        write(
+        write_file(
             &path,
             &image.bytes,
-            mode(image.mode & 0o100 != 0, image.mode & 0o044 == 0),
+            file_mode(image.mode & 0o100 != 0, image.mode & 0o044 == 0),
         )?;
     }
-    folders.iter().try_for_each(|folder| flush(folder))
+    directories
+        .iter()
+        .try_for_each(|directory| flush_dir(directory))
 }
 
-fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PushError> {
+fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PushError> {
     let mut file = File::options()
         .write(true)
         .create_new(true)
         .mode(mode)
         .open(path)
-        .map_err(io("make", path))?;
-    // Whatever this process' umask is: nodes must end up alike.
+        .map_err(io_error("create", path))?;
+    // Override the umask, so that all nodes get the same mode.
     file.set_permissions(fs::Permissions::from_mode(mode))
-        .map_err(io("set the mode of", path))?;
+        .map_err(io_error("set the mode of", path))?;
     file.write_all(bytes)
         .and_then(|()| file.sync_all())
-        .map_err(io("write", path))
+        .map_err(io_error("write", path))
 }
 
-fn folder(path: &Path) -> Result<(), PushError> {
+fn create_dirs(path: &Path) -> Result<(), PushError> {
     DirBuilder::new()
         .mode(0o755)
         .recursive(true)
         .create(path)
-        .map_err(io("make", path))
+        .map_err(io_error("create", path))
 }
 
-/// Carries over what never travels, by links: owners, modes and content stay as they are. Of the modules' folders
-/// these are the keys of modules that are still there. In the place of `keys` there are others.
-fn keep(
+/// Hard-links the files that are never transferred into `next`, which preserves their owner, mode
+/// and content. In the module directories, these are the keys of modules that still exist. Files
+/// replaced by `keys` are skipped.
+fn link_local_files(
     dir: &Path,
     next: &Path,
     images: &[FileImage],
     keys: &[FileImage],
 ) -> Result<(), PushError> {
-    for name in names(dir)? {
-        if name != CLUSTER_FILE && name != MODULES && !keys.iter().any(|key| name == *key.path) {
-            link(&dir.join(&name), &next.join(&name), false, 0)?;
+    for name in list_names(dir)? {
+        if name != CLUSTER_FILE && name != MODULES_DIR && !keys.iter().any(|key| name == *key.path)
+        {
+            link_tree(&dir.join(&name), &next.join(&name), false, 0)?;
         }
     }
-    let (from, to) = (dir.join(MODULES), next.join(MODULES));
+    let (from, to) = (dir.join(MODULES_DIR), next.join(MODULES_DIR));
     if !from.is_dir() {
         return Ok(());
     }
-    let stays = |module: &OsString| {
+    let still_exists = |module: &OsString| {
         images
             .iter()
-            .any(|image| Path::new(&image.path).starts_with(Path::new(MODULES).join(module)))
+            .any(|image| Path::new(&image.path).starts_with(Path::new(MODULES_DIR).join(module)))
     };
-    names(&from)?
+    list_names(&from)?
         .iter()
-        .filter(|module| stays(module))
-        .try_for_each(|module| link(&from.join(module), &to.join(module), true, 1))
+        .filter(|module| still_exists(module))
+        .try_for_each(|module| link_tree(&from.join(module), &to.join(module), true, 1))
 }
 
-fn names(folder: &Path) -> Result<Vec<OsString>, PushError> {
-    let entries = fs::read_dir(folder).map_err(io("read", folder))?;
+fn list_names(directory: &Path) -> Result<Vec<OsString>, PushError> {
+    let entries = fs::read_dir(directory).map_err(io_error("read", directory))?;
     entries
         .map(|entry| {
             entry
                 .map(|entry| entry.file_name())
-                .map_err(io("read", folder))
+                .map_err(io_error("read", directory))
         })
         .collect()
 }
 
-fn link(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result<(), PushError> {
-    if depth > limits::DEPTH {
+fn link_tree(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result<(), PushError> {
+    if depth > limits::MAX_DEPTH {
         return Err(refused(
             from,
-            "too many folders deep: keep what is no configuration elsewhere",
+            "nested too deeply: move files that are not configuration elsewhere",
         ));
     }
-    let metadata = fs::symlink_metadata(from).map_err(io("examine", from))?;
+    let metadata = fs::symlink_metadata(from).map_err(io_error("stat", from))?;
     if !metadata.is_dir() {
-        if only_secrets && !(metadata.is_file() && holds_secret(from)?) {
+        if only_secrets && !(metadata.is_file() && contains_secret(from)?) {
             return Ok(());
         }
         if let Some(above) = to.parent() {
-            folder(above)?;
+            create_dirs(above)?;
         }
-        return fs::hard_link(from, to).map_err(io("carry over", from));
+        return fs::hard_link(from, to).map_err(io_error("carry over", from));
     }
     if !only_secrets {
         DirBuilder::new()
             .mode(metadata.permissions().mode() & 0o777)
             .create(to)
-            .map_err(io("make", to))?;
+            .map_err(io_error("create", to))?;
         std::os::unix::fs::chown(to, Some(uid(&metadata)), Some(gid(&metadata)))
-            .map_err(io("set the owner of", to))?;
+            .map_err(io_error("set the owner of", to))?;
     }
-    names(from)?
+    list_names(from)?
         .iter()
-        .try_for_each(|name| link(&from.join(name), &to.join(name), only_secrets, depth + 1))
+        .try_for_each(|name| link_tree(&from.join(name), &to.join(name), only_secrets, depth + 1))
 }
 
 fn uid(metadata: &fs::Metadata) -> u32 {
@@ -426,39 +448,40 @@ fn gid(metadata: &fs::Metadata) -> u32 {
     std::os::unix::fs::MetadataExt::gid(metadata)
 }
 
-fn holds_secret(path: &Path) -> Result<bool, PushError> {
+fn contains_secret(path: &Path) -> Result<bool, PushError> {
     let mut head = Vec::new();
-    let file = File::open(path).map_err(io("open", path))?;
+    let file = File::open(path).map_err(io_error("open", path))?;
     file.take(4096)
         .read_to_end(&mut head)
-        .map_err(io("read", path))?;
+        .map_err(io_error("read", path))?;
     Ok(is_secret(&head))
 }
 
-/// Who decides between isolated nodes must not change by a file that does not know it. Keys do not travel with a configuration: a witness
-/// that is new to this node came without its.
-fn quorum_fault(dir: &Path, next: &Cluster) -> Option<&'static str> {
-    let had = load::load_cluster(dir).ok().and_then(|old| old.quorum);
-    match (&had, &next.quorum) {
+/// Returns the reason to reject a configuration that would break this node's quorum. Omitting
+/// `[quorum]` must not silently remove it. Keys are not transferred, so a newly configured witness
+/// needs its key file to be present already.
+fn check_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static str> {
+    let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
+    match (&current, &next.quorum) {
         (Some(_), None) => Some(
-            "it has no [quorum], and this node's names one: push from the node that has it, or write `kind = \"none\"` there if nobody is to decide",
+            "it has no [quorum], but this node has one: push from the node that has it, or set `kind = \"none\"` there to run without a quorum",
         ),
         (Some(Quorum::Witness { .. }), Some(Quorum::Witness { .. })) => None,
         (_, Some(Quorum::Witness { key_file, .. })) if !key_file.exists() => Some(
-            "it names a witness whose key this node lacks, and its daemon would not start: say `understudy invite` on the node that has it, and \
-             `understudy join ADDRESS CODE --replace` here",
+            "it configures a witness whose key this node lacks, so the daemon would not start: run `understudy invite` on the node that has the key, and `understudy join ADDRESS CODE --replace` on this node",
         ),
         _ => None,
     }
 }
 
-/// What was sent must load here; its problems are told with the paths the files will have.
-fn sound(dir: &Path, next: &Path) -> Result<(), PushError> {
+/// Checks that the received configuration loads on this node. Problems are reported with the files'
+/// final paths.
+fn validate_config(dir: &Path, next: &Path) -> Result<(), PushError> {
     let problems: Vec<Problem> = match load::load_all(next) {
         Err(problems) => problems,
         Ok((cluster, modules)) => {
-            if let Some(why) = quorum_fault(dir, &cluster) {
-                return Err(refused(CLUSTER_FILE, why));
+            if let Some(reason) = check_quorum_change(dir, &cluster) {
+                return Err(refused(CLUSTER_FILE, reason));
             }
             modules
                 .into_iter()
@@ -470,31 +493,34 @@ fn sound(dir: &Path, next: &Path) -> Result<(), PushError> {
     if problems.is_empty() {
         return Ok(());
     }
-    let place = |mut problem: Problem| {
+    let relocate = |mut problem: Problem| {
         if let Ok(path) = problem.file.strip_prefix(next) {
             problem.file = dir.join(path);
         }
         problem
     };
-    Err(PushError::Unsound(
-        problems.into_iter().map(place).collect(),
+    Err(PushError::Invalid(
+        problems.into_iter().map(relocate).collect(),
     ))
 }
 
 fn remove(path: &Path) -> Result<(), PushError> {
     match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io("remove", path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(io_error("remove", path)(error))
+        }
         _ => Ok(()),
     }
 }
 
-fn flush(folder: &Path) -> Result<(), PushError> {
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .map_err(io("flush", folder))
+fn flush_dir(directory: &Path) -> Result<(), PushError> {
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(io_error("flush", directory))
 }
 
-/// What `remote` has differently, in unified form; empty: nothing. Lines with `-` are here, lines with `+` there.
+/// Returns a unified diff from `local` (`-` lines) to `remote` (`+` lines). It is empty if they are
+/// equal.
 pub fn diff(local: &[FileImage], remote: &[FileImage]) -> String {
     let by_path = |images: &'_ [FileImage]| -> BTreeMap<String, FileImage> {
         images
@@ -506,17 +532,17 @@ pub fn diff(local: &[FileImage], remote: &[FileImage]) -> String {
     let paths: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
     paths
         .into_iter()
-        .map(|path| one(path, ours.get(path), theirs.get(path)))
+        .map(|path| diff_file(path, ours.get(path), theirs.get(path)))
         .collect()
 }
 
-fn one(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -> String {
+fn diff_file(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -> String {
     let mut text = String::new();
     let mode = |image: Option<&FileImage>| image.map(|image| image.mode & 0o100);
     if let (Some(ours), Some(theirs)) = (mode(ours), mode(theirs))
         && ours != theirs
     {
-        let word = |executable| {
+        let label = |executable| {
             if executable == 0 {
                 "not executable"
             } else {
@@ -525,24 +551,27 @@ fn one(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -> Stri
         };
         text.push_str(&format!(
             "{path}: {} here, {} there\n",
-            word(ours),
-            word(theirs)
+            label(ours),
+            label(theirs)
         ));
     }
     let bytes =
         |image: Option<&FileImage>| image.map(|image| image.bytes.clone()).unwrap_or_default();
-    let (here, there) = (bytes(ours), bytes(theirs));
+    let (local_bytes, remote_bytes) = (bytes(ours), bytes(theirs));
     let header = |image: Option<&FileImage>, side: &str| {
         image.map_or("/dev/null".to_owned(), |_| format!("{side}/{path}"))
     };
-    if ours.is_some() == theirs.is_some() && here == there {
+    if ours.is_some() == theirs.is_some() && local_bytes == remote_bytes {
         return text;
     }
     let lines = |bytes: &[u8]| bytes.iter().filter(|byte| **byte == b'\n').count();
-    let (Ok(old), Ok(new)) = (std::str::from_utf8(&here), std::str::from_utf8(&there)) else {
+    let (Ok(old), Ok(new)) = (
+        std::str::from_utf8(&local_bytes),
+        std::str::from_utf8(&remote_bytes),
+    ) else {
         return format!("{text}{path}: binary files differ\n");
     };
-    if lines(&here).max(lines(&there)) > limits::DIFF_LINES {
+    if lines(&local_bytes).max(lines(&remote_bytes)) > limits::MAX_DIFF_LINES {
         return format!("{text}{path}: large files differ\n");
     }
     let difference = similar::TextDiff::from_lines(old, new);
@@ -552,7 +581,7 @@ fn one(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -> Stri
         .context_radius(3)
         .header(&old, &new)
         .to_string();
-    // An empty file that is on one side only has no lines to differ.
+    // An empty file that exists on only one side has no differing lines, so print just the header.
     text + &if unified.is_empty() {
         format!("--- {old}\n+++ {new}\n")
     } else {

@@ -1,10 +1,12 @@
-//! Reads a TOML document value by value and collects every mistake on the way: one run tells the operator all of them.
+//! Reads a TOML document value by value and collects all errors, so that one run reports them all
+//! to the operator.
 //!
-//! Whoever reads asks a [`Section`] for the keys it knows; what nobody asked for is unknown, and an error.
+//! The caller requests each key that it knows from a [`Section`]. Any key that was never requested
+//! is reported as unknown.
 
 use super::Problem;
 use super::limits;
-use super::words::{self, or, quoted};
+use super::parse::{self, join_alternatives, quote_truncated};
 use std::cell::RefCell;
 use std::fmt::Display;
 use std::io::Read;
@@ -14,47 +16,47 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// The text of a file, or why there is none.
+/// Reads a configuration file as text.
 pub(super) fn text(file: &Path) -> Result<String, Problem> {
     let problem = |found: String| Problem {
         file: file.into(),
         line: 0,
         key: String::new(),
         found,
-        expected: "a text file in TOML of at most 1 MiB".into(),
+        expected: "a TOML file of at most 1 MiB".into(),
     };
-    let cannot = |error: std::io::Error| problem(format!("nothing that can be read ({error})"));
-    // Not blocking: a FIFO must be reported, not waited for.
+    let unreadable = |error: std::io::Error| problem(format!("no readable file ({error})"));
+    // Open without blocking, so that a FIFO is reported instead of hanging.
     let opened = std::fs::File::options()
         .read(true)
         .custom_flags(libc::O_NONBLOCK)
         .open(file)
-        .map_err(cannot)?;
-    if !opened.metadata().map_err(cannot)?.is_file() {
-        return Err(problem("something that is no regular file".into()));
+        .map_err(unreadable)?;
+    if !opened.metadata().map_err(unreadable)?.is_file() {
+        return Err(problem("something that is not a regular file".into()));
     }
     let mut bytes = Vec::new();
     opened
-        .take(limits::FILE + 1)
+        .take(limits::MAX_FILE_BYTES + 1)
         .read_to_end(&mut bytes)
-        .map_err(cannot)?;
-    if bytes.len() as u64 > limits::FILE {
+        .map_err(unreadable)?;
+    if bytes.len() as u64 > limits::MAX_FILE_BYTES {
         return Err(problem("a larger file".into()));
     }
-    String::from_utf8(bytes).map_err(|_| problem("bytes that are no UTF-8".into()))
+    String::from_utf8(bytes).map_err(|_| problem("invalid UTF-8".into()))
 }
 
-/// A document and the mistakes found in it so far.
+/// A parsed document and the errors found in it so far.
 pub(super) struct Document<'t> {
     file: PathBuf,
-    /// Where each line begins.
+    /// The byte offset at which each line begins.
     lines: Vec<usize>,
     root: Spanned<DeTable<'t>>,
     problems: RefCell<Vec<Problem>>,
 }
 
 impl<'t> Document<'t> {
-    /// Parses; every error of the syntax is a problem, and then nothing else is looked at.
+    /// Parses `text`. If there are syntax errors, returns all of them and skips further validation.
     pub(super) fn parse(file: &Path, text: &'t str) -> Result<Document<'t>, Vec<Problem>> {
         let (root, errors) = DeTable::parse_recoverable(text);
         let lines = std::iter::once(0)
@@ -76,34 +78,34 @@ impl<'t> Document<'t> {
             let (found, expected) = error
                 .message()
                 .split_once(", expected ")
-                .unwrap_or((error.message(), "sound TOML"));
+                .unwrap_or((error.message(), "valid TOML"));
             document.problem(line, String::new(), found.into(), expected.into());
         }
         if document.problems.borrow().is_empty() {
             Ok(document)
         } else {
-            Err(document.problems())
+            Err(document.into_problems())
         }
     }
 
-    /// The whole document.
+    /// Returns the top-level table.
     pub(super) fn root(&self) -> Section<'_> {
         Section {
             document: self,
             table: self.root.get_ref(),
             key: String::new(),
             line: 1,
-            asked: RefCell::default(),
+            requested: RefCell::default(),
         }
     }
 
-    /// How many mistakes were found so far.
-    pub(super) fn faults(&self) -> usize {
+    /// Returns the number of errors found so far.
+    pub(super) fn error_count(&self) -> usize {
         self.problems.borrow().len()
     }
 
-    /// Every mistake, in the order of the file.
-    pub(super) fn problems(self) -> Vec<Problem> {
+    /// Returns all errors, sorted by line.
+    pub(super) fn into_problems(self) -> Vec<Problem> {
         let mut problems = self.problems.into_inner();
         problems.sort_by_key(|problem| problem.line);
         problems.dedup();
@@ -125,44 +127,44 @@ impl<'t> Document<'t> {
     }
 }
 
-/// A table, and the keys that were asked for.
+/// A table and the keys that have been requested from it.
 pub(super) struct Section<'d> {
     document: &'d Document<'d>,
     table: &'d DeTable<'d>,
     key: String,
     line: usize,
-    asked: RefCell<Vec<&'static str>>,
+    requested: RefCell<Vec<&'static str>>,
 }
 
 impl<'d> Section<'d> {
-    /// The value of a key that may be absent.
+    /// Returns the value of an optional key.
     pub(super) fn get(&self, key: &'static str) -> Option<Value<'d>> {
-        self.asked.borrow_mut().push(key);
+        self.requested.borrow_mut().push(key);
         self.table.get(key).map(|value| self.value(key, value))
     }
 
-    /// The value of a key that must be there.
-    pub(super) fn need(&self, key: &'static str, expected: &str) -> Option<Value<'d>> {
+    /// Returns the value of a required key, and reports an error if it is missing.
+    pub(super) fn require(&self, key: &'static str, expected: &str) -> Option<Value<'d>> {
         let value = self.get(key);
         if value.is_none() {
-            self.missing(key, expected);
+            self.report_missing(key, expected);
         }
         value
     }
 
-    /// Every key, where any name will do.
-    pub(super) fn all(&self) -> impl Iterator<Item = (&'d str, Value<'d>)> {
+    /// Returns all entries of a table whose keys are arbitrary.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&'d str, Value<'d>)> {
         self.table
             .iter()
             .map(|(key, value)| (&**key.get_ref(), self.value(key.get_ref(), value)))
     }
 
-    /// A table that may be absent.
+    /// Returns an optional subtable.
     pub(super) fn section(&self, key: &'static str) -> Option<Section<'d>> {
         self.get(key)?.section()
     }
 
-    /// The tables of `[[key]]`; none when absent.
+    /// Returns the tables of `[[key]]`, or an empty list if the key is absent.
     pub(super) fn sections(&self, key: &'static str) -> Vec<Section<'d>> {
         let Some(value) = self.get(key) else {
             return Vec::new();
@@ -175,52 +177,52 @@ impl<'d> Section<'d> {
             .collect()
     }
 
-    /// Refuses keys that are there but have no meaning here, with the reason.
-    pub(super) fn refuse(&self, keys: &[&'static str], expected: &str) {
+    /// Reports each of `keys` that is present although it is not allowed here.
+    pub(super) fn reject_keys(&self, keys: &[&'static str], expected: &str) {
         for key in keys {
             if let Some(value) = self.get(key) {
-                value.wrong("the key", expected);
+                value.report_error("this key", expected);
             }
         }
     }
 
-    /// A key that is not there.
-    pub(super) fn missing(&self, key: &str, expected: &str) {
+    /// Reports a missing key.
+    pub(super) fn report_missing(&self, key: &str, expected: &str) {
         self.document
             .problem(self.line, self.path(key), "nothing".into(), expected.into());
     }
 
-    /// How many mistakes were found in the document so far.
-    pub(super) fn faults(&self) -> usize {
-        self.document.faults()
+    /// Returns the number of errors found in the document so far.
+    pub(super) fn error_count(&self) -> usize {
+        self.document.error_count()
     }
 
-    /// Something about the table as a whole.
-    pub(super) fn wrong(&self, found: impl Into<String>, expected: impl Into<String>) {
+    /// Reports an error about the table as a whole.
+    pub(super) fn report_error(&self, found: impl Into<String>, expected: impl Into<String>) {
         self.document
             .problem(self.line, self.key.clone(), found.into(), expected.into());
     }
 
-    /// Every key that nobody asked for is unknown.
-    pub(super) fn finish(&self) {
-        let asked = self.asked.borrow();
+    /// Reports every key that was not requested as unknown.
+    pub(super) fn report_unknown_keys(&self) {
+        let requested = self.requested.borrow();
         for (key, _) in self.table {
-            let (word, at) = (&**key.get_ref(), key.span().start);
-            if asked.contains(&word) {
+            let (name, at) = (&**key.get_ref(), key.span().start);
+            if requested.contains(&name) {
                 continue;
             }
-            let expected = match words::nearest(word, asked.iter().copied()) {
-                Some(near) => format!("`{near}`?"),
+            let expected = match parse::closest_match(name, requested.iter().copied()) {
+                Some(suggestion) => format!("`{suggestion}`?"),
                 None => {
-                    let mut known: Vec<&str> = asked.clone();
+                    let mut known: Vec<&str> = requested.clone();
                     known.sort_unstable();
                     known.dedup();
-                    or(&known)
+                    join_alternatives(&known)
                 }
             };
-            let shown: String = word
+            let shown: String = name
                 .chars()
-                .take(limits::NAME)
+                .take(limits::MAX_NAME_LEN)
                 .flat_map(char::escape_debug)
                 .collect();
             self.document.problem(
@@ -251,7 +253,7 @@ impl<'d> Section<'d> {
     }
 }
 
-/// A value with its place.
+/// A value with its key and line number.
 pub(super) struct Value<'d> {
     document: &'d Document<'d>,
     value: &'d DeValue<'d>,
@@ -260,123 +262,125 @@ pub(super) struct Value<'d> {
 }
 
 impl<'d> Value<'d> {
-    /// A mistake here.
-    pub(super) fn wrong(&self, found: impl Into<String>, expected: impl Into<String>) {
+    /// Reports an error at this value.
+    pub(super) fn report_error(&self, found: impl Into<String>, expected: impl Into<String>) {
         self.document
             .problem(self.line, self.key.clone(), found.into(), expected.into());
     }
 
-    /// What is here is not what belongs here.
-    pub(super) fn unlike(&self, expected: impl Into<String>) {
-        self.wrong(self.found(), expected);
+    /// Reports that this value is not what was `expected`.
+    pub(super) fn report_expected(&self, expected: impl Into<String>) {
+        self.report_error(self.describe(), expected);
     }
 
-    /// What is here, in words.
-    pub(super) fn found(&self) -> String {
+    /// Describes this value for an error message.
+    pub(super) fn describe(&self) -> String {
         match self.value {
-            DeValue::String(text) => quoted(text),
+            DeValue::String(text) => quote_truncated(text),
             DeValue::Integer(number) => number.to_string(),
             DeValue::Float(number) => number.as_str().into(),
-            DeValue::Boolean(yes) => yes.to_string(),
+            DeValue::Boolean(flag) => flag.to_string(),
             DeValue::Datetime(_) => "a date or time".into(),
             DeValue::Array(_) => "a list".into(),
             DeValue::Table(_) => "a table".into(),
         }
     }
 
-    /// Text, whatever it says; no NUL, which no program and no system call could be given.
+    /// Returns any string without a NUL, which could not be passed to a program or system call.
     pub(super) fn text(&self, expected: &str) -> Option<&'d str> {
         match self.value {
             DeValue::String(text) if !text.contains('\0') => Some(text),
             _ => {
-                self.unlike(expected);
+                self.report_expected(expected);
                 None
             }
         }
     }
 
-    /// The same without complaining: the value is read, and judged, elsewhere.
-    pub(super) fn quiet<T>(&self, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+    /// Parses a string without reporting errors, for a value that is validated elsewhere.
+    pub(super) fn parse_silently<T>(&self, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
         self.value.as_str().and_then(parse)
     }
 
-    /// Text that `parse` understands.
-    pub(super) fn parsed<T>(
+    /// Parses a string with `parse`.
+    pub(super) fn parse_with<T>(
         &self,
         expected: &str,
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Option<T> {
-        let parsed = parse(self.text(expected)?);
-        if parsed.is_none() {
-            self.unlike(expected);
+        let parse_with = parse(self.text(expected)?);
+        if parse_with.is_none() {
+            self.report_expected(expected);
         }
-        parsed
+        parse_with
     }
 
-    /// Text that can be read as a `T`.
+    /// Parses a string with the `FromStr` implementation of `T`.
     pub(super) fn read<T: std::str::FromStr>(&self, expected: &str) -> Option<T> {
-        self.parsed(expected, |text| text.parse().ok())
+        self.parse_with(expected, |text| text.parse().ok())
     }
 
-    /// Text for which `sound` holds.
-    pub(super) fn checked(
+    /// Returns a string that satisfies `is_valid`.
+    pub(super) fn validated_text(
         &self,
         expected: &str,
-        sound: impl FnOnce(&str) -> bool,
+        is_valid: impl FnOnce(&str) -> bool,
     ) -> Option<String> {
-        self.parsed(expected, |text| sound(text).then(|| text.to_owned()))
+        self.parse_with(expected, |text| is_valid(text).then(|| text.to_owned()))
     }
 
-    /// One of a few words.
-    pub(super) fn word<T: Copy>(&self, known: &[(&str, T)]) -> Option<T> {
+    /// Returns the value associated with one of the keywords in `choices`.
+    pub(super) fn keyword<T: Copy>(&self, choices: &[(&str, T)]) -> Option<T> {
         let expected = || {
-            let all: Vec<&str> = known.iter().map(|(word, _)| *word).collect();
-            let near = match self.value {
-                DeValue::String(text) => words::nearest(text, all.iter().copied()),
+            let all: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
+            let suggestion = match self.value {
+                DeValue::String(text) => parse::closest_match(text, all.iter().copied()),
                 _ => None,
             };
-            let near = near.map(|near| format!(" (`{near}`?)")).unwrap_or_default();
-            format!("{}{near}", or(&all))
+            let suggestion = suggestion
+                .map(|suggestion| format!(" (`{suggestion}`?)"))
+                .unwrap_or_default();
+            format!("{}{suggestion}", join_alternatives(&all))
         };
         let found = match self.value {
-            DeValue::String(text) => known
+            DeValue::String(text) => choices
                 .iter()
                 .find(|(word, _)| *word == &**text)
                 .map(|(_, value)| *value),
             _ => None,
         };
         if found.is_none() {
-            self.unlike(expected());
+            self.report_expected(expected());
         }
         found
     }
 
-    /// A time; zero only where it makes sense.
-    pub(super) fn duration(&self, zero: bool) -> Option<Duration> {
-        let time = self.parsed(words::DURATION, words::duration)?;
-        if time.is_zero() && !zero {
-            self.unlike("a time of more than 0");
+    /// Parses a duration. Zero is accepted only if `allow_zero` is set.
+    pub(super) fn duration(&self, allow_zero: bool) -> Option<Duration> {
+        let time = self.parse_with(parse::DURATION, parse::duration)?;
+        if time.is_zero() && !allow_zero {
+            self.report_expected("a duration greater than 0");
             return None;
         }
         Some(time)
     }
 
-    /// `true` or `false`.
+    /// Parses `true` or `false`.
     pub(super) fn boolean(&self) -> Option<bool> {
         match self.value {
-            DeValue::Boolean(yes) => Some(*yes),
+            DeValue::Boolean(flag) => Some(*flag),
             _ => {
-                self.unlike("true or false, without quotes");
+                self.report_expected("true or false, without quotes");
                 None
             }
         }
     }
 
-    /// A whole number within bounds.
+    /// Parses an integer between `min` and `max`, inclusive.
     pub(super) fn number<T: TryFrom<u64> + PartialOrd + Display>(
         &self,
-        least: T,
-        most: T,
+        min: T,
+        max: T,
     ) -> Option<T> {
         let number = match self.value {
             DeValue::Integer(number) => u64::from_str_radix(number.as_str(), number.radix())
@@ -384,27 +388,27 @@ impl<'d> Value<'d> {
                 .and_then(|n| T::try_from(n).ok()),
             _ => None,
         };
-        let number = number.filter(|number| *number >= least && *number <= most);
+        let number = number.filter(|number| *number >= min && *number <= max);
         if number.is_none() {
-            self.unlike(if least == most {
-                least.to_string()
+            self.report_expected(if min == max {
+                min.to_string()
             } else {
-                format!("a whole number from {least} to {most}, without quotes")
+                format!("a whole number from {min} to {max}, without quotes")
             });
         }
         number
     }
 
-    /// A list; each value keeps the list's key.
+    /// Returns the elements of a list. Each keeps the list's key for error messages.
     pub(super) fn list(&self) -> Option<Vec<Value<'d>>> {
         let DeValue::Array(list) = self.value else {
-            self.unlike("a list (for tables: [[double brackets]])");
+            self.report_expected("a list (for tables: [[double brackets]])");
             return None;
         };
-        if list.len() > limits::LIST {
-            self.wrong(
+        if list.len() > limits::MAX_LIST_LEN {
+            self.report_error(
                 format!("{} entries", list.len()),
-                format!("at most {}", limits::LIST),
+                format!("at most {}", limits::MAX_LIST_LEN),
             );
             return None;
         }
@@ -417,16 +421,16 @@ impl<'d> Value<'d> {
         Some(list.iter().map(item).collect())
     }
 
-    /// A list of texts for which `sound` holds; the sound ones of it.
-    pub(super) fn texts(
+    /// Returns the strings of a list that satisfy `is_valid`, and reports the others.
+    pub(super) fn text_list(
         &self,
         expected: &str,
-        sound: impl Fn(&str) -> bool,
+        is_valid: impl Fn(&str) -> bool,
     ) -> Option<Vec<String>> {
         Some(
             self.list()?
                 .iter()
-                .filter_map(|value| value.checked(expected, &sound))
+                .filter_map(|value| value.validated_text(expected, &is_valid))
                 .collect(),
         )
     }
@@ -435,10 +439,10 @@ impl<'d> Value<'d> {
         self.value.is_table()
     }
 
-    /// A table.
+    /// Returns this value as a table.
     pub(super) fn section(&self) -> Option<Section<'d>> {
         let DeValue::Table(table) = self.value else {
-            self.unlike("a table");
+            self.report_expected("a table");
             return None;
         };
         Some(Section {
@@ -446,7 +450,7 @@ impl<'d> Value<'d> {
             table,
             key: self.key.clone(),
             line: self.line,
-            asked: RefCell::default(),
+            requested: RefCell::default(),
         })
     }
 }

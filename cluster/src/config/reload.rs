@@ -1,52 +1,56 @@
-//! What a changed configuration means for what runs: what takes effect at once, and what needs the operator.
+//! Classifies configuration changes by when they take effect: immediately, or after an action by
+//! the operator.
 
 use super::{Cluster, Module, NodeConfig};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// When a change takes effect.
+/// The point at which a change takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TakesEffect {
-    /// With the reload.
+    /// On reload.
     Now,
-    /// When the module is stopped and started on its nodes; for the cluster: when the daemons are restarted.
+    /// When the module is stopped and started on all its nodes. For cluster settings, when the
+    /// daemons are restarted.
     AfterRestart,
-    /// Engines read it when they start: the secondary's is restarted, then the module is swapped, then the other's.
+    /// When the engines next start. Restart the secondary's engine, switch over, and then restart
+    /// the other one.
     AfterSwap,
 }
 
 /// One changed key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyChange {
-    /// As in the file, with its table; a name picks one of several tables (`check.sql`).
+    /// The dotted key as in the file. A name selects one of several tables (`check.sql`).
     pub key: String,
-    /// `added`, `removed` or `changed`.
-    pub what: What,
-    /// When.
+    /// Whether the key was added, removed or changed.
+    #[serde(rename = "what")]
+    pub kind: ChangeKind,
+    /// The point at which the change takes effect.
     pub takes_effect: TakesEffect,
-    /// It is the cluster's file: what has to be restarted is the daemon.
+    /// True if the key is in `cluster.toml`, so that a restart refers to the daemon.
     pub cluster: bool,
 }
 
-/// How a key changed.
+/// The kind of change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum What {
-    /// It is new.
+pub enum ChangeKind {
+    /// The key was added.
     Added,
-    /// It is gone.
+    /// The key was removed.
     Removed,
-    /// It has another value.
+    /// The key has a different value.
     Changed,
 }
 
 impl fmt::Display for KeyChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.what {
-            What::Added => "added",
-            What::Removed => "removed",
-            What::Changed => "changed",
+        let kind = match self.kind {
+            ChangeKind::Added => "added",
+            ChangeKind::Removed => "removed",
+            ChangeKind::Changed => "changed",
         };
         let when = match (self.takes_effect, self.cluster) {
             (TakesEffect::Now, _) => "takes effect now",
@@ -54,32 +58,32 @@ impl fmt::Display for KeyChange {
                 "takes effect when the module is stopped on all its nodes and started again"
             }
             (TakesEffect::AfterRestart, true) => {
-                "takes effect when the daemons are restarted, which leaves modules alone"
+                "takes effect when the daemons are restarted, which does not affect running modules"
             }
             (TakesEffect::AfterSwap, _) => "takes effect when the module next starts on this node",
         };
-        write!(f, "{}: {what}, {when}", self.key)
+        write!(f, "{}: {kind}, {when}", self.key)
     }
 }
 
-/// Collects changes of one file.
+/// Collects the changes in one file.
 struct KeyChanges {
     cluster: bool,
-    found: Vec<KeyChange>,
+    changes: Vec<KeyChange>,
 }
 
 impl KeyChanges {
-    fn push(&mut self, key: impl Into<String>, what: What, takes_effect: TakesEffect) {
-        self.found.push(KeyChange {
+    fn push(&mut self, key: impl Into<String>, kind: ChangeKind, takes_effect: TakesEffect) {
+        self.changes.push(KeyChange {
             key: key.into(),
-            what,
+            kind,
             takes_effect,
             cluster: self.cluster,
         });
     }
 
-    /// A value that is always there.
-    fn value<T: PartialEq>(
+    /// Compares a value that is always present.
+    fn compare<T: PartialEq>(
         &mut self,
         key: impl Into<String>,
         old: &T,
@@ -87,12 +91,12 @@ impl KeyChanges {
         effect: TakesEffect,
     ) {
         if old != new {
-            self.push(key, What::Changed, effect);
+            self.push(key, ChangeKind::Changed, effect);
         }
     }
 
-    /// A value that may be absent.
-    fn option<T: PartialEq>(
+    /// Compares an optional value.
+    fn compare_optional<T: PartialEq>(
         &mut self,
         key: &str,
         old: &Option<T>,
@@ -100,14 +104,14 @@ impl KeyChanges {
         effect: TakesEffect,
     ) {
         match (old, new) {
-            (None, Some(_)) => self.push(key, What::Added, effect),
-            (Some(_), None) => self.push(key, What::Removed, effect),
-            _ => self.value(key, old, new, effect),
+            (None, Some(_)) => self.push(key, ChangeKind::Added, effect),
+            (Some(_), None) => self.push(key, ChangeKind::Removed, effect),
+            _ => self.compare(key, old, new, effect),
         }
     }
 
-    /// Tables with names. What moved to another place without another value is no change.
-    fn named<T: PartialEq>(
+    /// Compares lists of named tables. A change of position alone is ignored.
+    fn compare_named<T: PartialEq>(
         &mut self,
         key: &str,
         old: &[T],
@@ -115,63 +119,74 @@ impl KeyChanges {
         name: impl Fn(&T) -> String,
         effect: TakesEffect,
     ) {
-        for was in old {
-            match new.iter().find(|is| name(is) == name(was)) {
-                None => self.push(format!("{key}.{}", name(was)), What::Removed, effect),
-                Some(is) => self.value(format!("{key}.{}", name(was)), was, is, effect),
+        for before in old {
+            match new.iter().find(|after| name(after) == name(before)) {
+                None => self.push(
+                    format!("{key}.{}", name(before)),
+                    ChangeKind::Removed,
+                    effect,
+                ),
+                Some(after) => {
+                    self.compare(format!("{key}.{}", name(before)), before, after, effect)
+                }
             }
         }
-        for is in new
+        for after in new
             .iter()
-            .filter(|is| !old.iter().any(|was| name(was) == name(is)))
+            .filter(|after| !old.iter().any(|before| name(before) == name(after)))
         {
-            self.push(format!("{key}.{}", name(is)), What::Added, effect);
+            self.push(format!("{key}.{}", name(after)), ChangeKind::Added, effect);
         }
     }
 }
 
-/// What differs between two versions of a module, and when that takes effect. Scripts are not looked at: they are read
-/// whenever they are run, so a changed script takes effect the next time.
+/// Returns the differences between two versions of a module, and when each takes effect. Scripts
+/// are not compared, because they are read each time they run.
 pub fn changes(old: &Module, new: &Module) -> Vec<KeyChange> {
     use TakesEffect::{AfterRestart, AfterSwap, Now};
     let mut all = KeyChanges {
         cluster: false,
-        found: Vec::new(),
+        changes: Vec::new(),
     };
-    all.value("kind", &old.kind, &new.kind, AfterRestart);
-    all.value("nodes", &old.nodes, &new.nodes, AfterRestart);
-    all.option("preferred_node", &old.preferred, &new.preferred, Now);
-    all.value("failback", &old.failback, &new.failback, Now);
-    all.value("boot", &old.boot, &new.boot, Now);
-    all.value("depends_on", &old.depends_on, &new.depends_on, Now);
-    all.value("ack", &old.ack, &new.ack, AfterSwap);
-    all.option(
+    all.compare("kind", &old.kind, &new.kind, AfterRestart);
+    all.compare("nodes", &old.nodes, &new.nodes, AfterRestart);
+    all.compare_optional("preferred_node", &old.preferred, &new.preferred, Now);
+    all.compare("failback", &old.failback, &new.failback, Now);
+    all.compare("boot", &old.boot, &new.boot, Now);
+    all.compare("depends_on", &old.depends_on, &new.depends_on, Now);
+    all.compare("ack", &old.ack, &new.ack, AfterSwap);
+    all.compare_optional(
         "resync_max_rate",
         &old.resync_max_rate,
         &new.resync_max_rate,
         AfterSwap,
     );
-    all.option("keep_budget", &old.keep_budget, &new.keep_budget, AfterSwap);
-    all.value("low_latency", &old.low_latency, &new.low_latency, AfterSwap);
-    all.value("transport", &old.transport, &new.transport, AfterSwap);
-    all.value("idmap", &old.idmap, &new.idmap, AfterSwap);
-    all.value(
+    all.compare_optional(
+        "keep_budget",
+        &old.snapshot_budget,
+        &new.snapshot_budget,
+        AfterSwap,
+    );
+    all.compare("low_latency", &old.low_latency, &new.low_latency, AfterSwap);
+    all.compare("transport", &old.transport, &new.transport, AfterSwap);
+    all.compare("idmap", &old.idmap, &new.idmap, AfterSwap);
+    all.compare(
         "start_after_power_cut",
         &old.start_after_power_cut,
         &new.start_after_power_cut,
         Now,
     );
-    replicate(&mut all, old, new);
-    all.named(
+    compare_replicate(&mut all, old, new);
+    all.compare_named(
         "virtual_ip",
         &old.virtual_ips,
         &new.virtual_ips,
         |ip| ip.address.to_string(),
         AfterRestart,
     );
-    application(&mut all, old, new);
-    all.option("alike", &old.alike, &new.alike, Now);
-    all.named(
+    compare_application(&mut all, old, new);
+    all.compare_optional("alike", &old.drift_check, &new.drift_check, Now);
+    all.compare_named(
         "check",
         &old.checks,
         &new.checks,
@@ -183,133 +198,151 @@ pub fn changes(old: &Module, new: &Module) -> Vec<KeyChange> {
             .keys()
             .filter(|key| !old.variables.contains_key(*key)),
     ) {
-        // A script that is run next gets them; an application that runs has the former ones.
-        let (was, is) = (
+        // Scripts get the new values on their next run, but a running application keeps the old
+        // ones.
+        let (before, after) = (
             old.variables.get(key).cloned(),
             new.variables.get(key).cloned(),
         );
-        all.option(&format!("variables.{key}"), &was, &is, AfterRestart);
+        all.compare_optional(&format!("variables.{key}"), &before, &after, AfterRestart);
     }
-    if let (Some(was), Some(is)) = (&old.farm, &new.farm) {
-        all.value("load_balancing", &was.balance, &is.balance, Now);
-        all.value("farm.weights", &was.weights, &is.weights, Now);
-        all.option("farm.priorities", &was.priorities, &is.priorities, Now);
-        all.value("farm.lost_after", &was.lost_after, &is.lost_after, Now);
+    if let (Some(before), Some(after)) = (&old.farm, &new.farm) {
+        all.compare("load_balancing", &before.balance, &after.balance, Now);
+        all.compare("farm.weights", &before.weights, &after.weights, Now);
+        all.compare_optional(
+            "farm.priorities",
+            &before.priorities,
+            &after.priorities,
+            Now,
+        );
+        all.compare(
+            "farm.lost_after",
+            &before.lost_after,
+            &after.lost_after,
+            Now,
+        );
     }
-    all.found
+    all.changes
 }
 
-fn replicate(all: &mut KeyChanges, old: &Module, new: &Module) {
-    let ([was], [is]) = (old.replicate.as_slice(), new.replicate.as_slice()) else {
-        return directories(all, old, new);
+fn compare_replicate(all: &mut KeyChanges, old: &Module, new: &Module) {
+    let ([before], [after]) = (old.replicate.as_slice(), new.replicate.as_slice()) else {
+        return compare_directories(all, old, new);
     };
-    all.value("replicate.name", &was.name, &is.name, TakesEffect::Now);
-    // Another directory is another replica: nothing of the former one's history holds for it.
-    all.value(
+    all.compare(
+        "replicate.name",
+        &before.name,
+        &after.name,
+        TakesEffect::Now,
+    );
+    // A different directory is a different replica, to which the previous history does not apply.
+    all.compare(
         "replicate.directory",
-        &was.directory,
-        &is.directory,
+        &before.directory,
+        &after.directory,
         TakesEffect::AfterRestart,
     );
-    // Both engines of a session must leave out the same.
-    all.value(
+    // Both engines of a session must use the same exclusions.
+    all.compare(
         "replicate.exclude",
-        &was.exclude,
-        &is.exclude,
+        &before.exclude,
+        &after.exclude,
         TakesEffect::AfterRestart,
     );
-    all.value(
+    all.compare(
         "replicate.require",
-        &was.require,
-        &is.require,
+        &before.require,
+        &after.require,
         TakesEffect::Now,
     );
 }
 
-/// Each directory of several has an engine that is named after it, the first after the module: its place and its name are part
-/// of what runs.
-fn directories(all: &mut KeyChanges, old: &Module, new: &Module) {
-    all.named(
+/// Compares the directories of a module that has several. Each engine is named after its directory,
+/// and the first after the module, so a change of name or order requires a restart.
+fn compare_directories(all: &mut KeyChanges, old: &Module, new: &Module) {
+    all.compare_named(
         "replicate",
         &old.replicate,
         &new.replicate,
         |one| one.name.clone(),
         TakesEffect::AfterRestart,
     );
-    let kept = |ours: &Module, theirs: &Module| -> Vec<String> {
+    let common_names = |ours: &Module, theirs: &Module| -> Vec<String> {
         let common = ours
             .replicate
             .iter()
             .filter(|one| theirs.replicate.iter().any(|other| other.name == one.name));
         common.map(|one| one.name.clone()).collect()
     };
-    if kept(old, new) != kept(new, old) {
+    if common_names(old, new) != common_names(new, old) {
         all.push(
             "replicate (order)",
-            What::Changed,
+            ChangeKind::Changed,
             TakesEffect::AfterRestart,
         );
     }
 }
 
-fn application(all: &mut KeyChanges, old: &Module, new: &Module) {
-    let (Some(was), Some(is)) = (&old.application, &new.application) else {
-        return all.option(
+fn compare_application(all: &mut KeyChanges, old: &Module, new: &Module) {
+    let (Some(before), Some(after)) = (&old.application, &new.application) else {
+        return all.compare_optional(
             "application",
             &old.application,
             &new.application,
             TakesEffect::AfterRestart,
         );
     };
-    all.value(
+    all.compare(
         "application",
-        &was.launch,
-        &is.launch,
+        &before.launch,
+        &after.launch,
         TakesEffect::AfterRestart,
     );
-    all.option(
+    all.compare_optional(
         "application.probe",
-        &was.probe,
-        &is.probe,
+        &before.probe,
+        &after.probe,
         TakesEffect::AfterRestart,
     );
-    all.value(
+    all.compare(
         "application.start_timeout",
-        &was.start_timeout,
-        &is.start_timeout,
+        &before.start_timeout,
+        &after.start_timeout,
         TakesEffect::Now,
     );
-    all.value(
+    all.compare(
         "application.stop_timeout",
-        &was.stop_timeout,
-        &is.stop_timeout,
+        &before.stop_timeout,
+        &after.stop_timeout,
         TakesEffect::Now,
     );
-    all.value(
+    all.compare(
         "application.max_restarts",
-        &was.max_restarts,
-        &is.max_restarts,
+        &before.max_restarts,
+        &after.max_restarts,
         TakesEffect::Now,
     );
-    all.value(
+    all.compare(
         "application.restart_window",
-        &was.restart_window,
-        &is.restart_window,
+        &before.restart_window,
+        &after.restart_window,
         TakesEffect::Now,
     );
 }
 
-/// What differs between two versions of the cluster, and when that takes effect.
+/// Returns the differences between two versions of the cluster configuration, and when each takes
+/// effect.
 pub fn cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     use TakesEffect::{AfterRestart, Now};
     let mut all = KeyChanges {
         cluster: true,
-        found: Vec::new(),
+        changes: Vec::new(),
     };
-    all.value("name", &old.name, &new.name, AfterRestart);
-    all.value("key_file", &old.key_file, &new.key_file, AfterRestart);
-    // Nodes judge each other's silence by the same times: they are changed with all daemons, not one after the other.
-    all.value("profile", &old.profile, &new.profile, AfterRestart);
+    all.compare("name", &old.name, &new.name, AfterRestart);
+    all.compare("key_file", &old.key_file, &new.key_file, AfterRestart);
+    // All nodes must use the same failure detection timings, so they change for all daemons
+    // together, not one by one.
+    all.compare("profile", &old.profile, &new.profile, AfterRestart);
     let order = |cluster: &Cluster| {
         cluster
             .nodes
@@ -318,11 +351,12 @@ pub fn cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
             .collect::<Vec<_>>()
     };
     if order(old) != order(new) {
-        // A node's place is its identity in everything the others remember.
-        all.push("node", What::Changed, AfterRestart);
+        // A node's position is its identity in the state that the other nodes store.
+        all.push("node", ChangeKind::Changed, AfterRestart);
     }
-    // Which server a node is takes effect at once for the others; itself it knows when its daemon starts.
-    let first = |nodes: &[NodeConfig]| {
+    // A new serial number takes effect immediately on the other nodes. The node itself reads it
+    // when its daemon starts.
+    let without_serials = |nodes: &[NodeConfig]| {
         nodes
             .iter()
             .map(|node| NodeConfig {
@@ -331,50 +365,50 @@ pub fn cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
             })
             .collect::<Vec<_>>()
     };
-    all.named(
+    all.compare_named(
         "node",
-        &first(&old.nodes),
-        &first(&new.nodes),
+        &without_serials(&old.nodes),
+        &without_serials(&new.nodes),
         |node| node.name.clone(),
         AfterRestart,
     );
-    for (was, is) in old
+    for (before, after) in old
         .nodes
         .iter()
         .zip(&new.nodes)
-        .filter(|(was, is)| was.name == is.name)
+        .filter(|(before, after)| before.name == after.name)
     {
-        all.value(
-            format!("node.{}.serial", was.name),
-            &was.serial,
-            &is.serial,
+        all.compare(
+            format!("node.{}.serial", before.name),
+            &before.serial,
+            &after.serial,
             Now,
         );
     }
-    all.option("quorum", &old.quorum, &new.quorum, AfterRestart);
-    all.value("ports", &old.ports, &new.ports, AfterRestart);
-    all.option("http", &old.http.tls, &new.http.tls, AfterRestart);
-    all.option("fence", &old.fence, &new.fence, AfterRestart);
-    all.option(
+    all.compare_optional("quorum", &old.quorum, &new.quorum, AfterRestart);
+    all.compare("ports", &old.ports, &new.ports, AfterRestart);
+    all.compare_optional("http", &old.http.tls, &new.http.tls, AfterRestart);
+    all.compare_optional("fence", &old.fence, &new.fence, AfterRestart);
+    all.compare_optional(
         "notify.command",
         &old.notify.command,
         &new.notify.command,
         Now,
     );
-    all.option(
+    all.compare_optional(
         "notify.webhook",
         &old.notify.webhook,
         &new.notify.webhook,
         Now,
     );
-    all.option(
+    all.compare_optional(
         "notify.webhook_body",
         &old.notify.webhook_body,
         &new.notify.webhook_body,
         Now,
     );
-    all.option("notify.mail", &old.notify.mail, &new.notify.mail, Now);
-    all.found
+    all.compare_optional("notify.mail", &old.notify.mail, &new.notify.mail, Now);
+    all.changes
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! What this machine is like, as far as a configuration depends on it. Thin: what the kernel's tables mean is decided by
-//! functions of their text.
+//! Inspects the parts of this host on which a configuration depends: addresses, ports, interfaces,
+//! file systems and accounts. The kernel's tables are interpreted by pure functions of their text.
 
 use fsrepl::node::mounts;
 use rustix::process::{Gid, Uid};
@@ -10,49 +10,50 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// How often a port that nobody seems to hold is tried,
-const TRIES: u32 = 5;
-/// and how long is waited in between.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The number of attempts to bind a port that is in use but has no visible owner.
+const BIND_ATTEMPTS: u32 = 5;
+/// The pause between those attempts.
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Whether this machine has the address.
+/// Returns true if this host has the address.
 pub(super) fn is_local(address: IpAddr) -> bool {
     !matches!(UdpSocket::bind((address, 0)), Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
 /// Whether a port is in use.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Held {
-    /// It can be bound, or that cannot be told here.
+pub(super) enum PortUsage {
+    /// The port can be bound, or binding failed for a reason other than being in use.
     Free,
-    /// By the process of that name, if that can be seen.
-    By(Option<String>),
+    /// The port is in use. Holds the name of the process, if it is visible.
+    InUse(Option<String>),
 }
 
-pub(super) fn port(at: SocketAddr, udp: bool) -> Held {
+pub(super) fn port_usage(address: SocketAddr, udp: bool) -> PortUsage {
     let bind = || {
         if udp {
-            UdpSocket::bind(at).map(drop)
+            UdpSocket::bind(address).map(drop)
         } else {
-            TcpListener::bind(at).map(drop)
+            TcpListener::bind(address).map(drop)
         }
     };
-    for _ in 0..TRIES {
+    for _ in 0..BIND_ATTEMPTS {
         match bind() {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
-            _ => return Held::Free,
+            _ => return PortUsage::Free,
         }
-        if let Some(name) = holder(at, udp) {
-            return Held::By(Some(name));
+        if let Some(name) = port_owner(address, udp) {
+            return PortUsage::InUse(Some(name));
         }
-        // Held by nobody who can be seen: a child on its way to another program holds what its parent has let go.
-        std::thread::sleep(PAUSE);
+        // No owner is visible. A child process between `fork` and `exec` may briefly hold a socket
+        // that its parent has closed.
+        std::thread::sleep(BIND_RETRY_DELAY);
     }
-    Held::By(None)
+    PortUsage::InUse(None)
 }
 
-/// Name of the process with a socket on that port.
-fn holder(at: SocketAddr, udp: bool) -> Option<String> {
+/// Returns the name of the process that has a socket on this port.
+fn port_owner(address: SocketAddr, udp: bool) -> Option<String> {
     let tables = if udp {
         ["udp", "udp6"]
     } else {
@@ -62,7 +63,7 @@ fn holder(at: SocketAddr, udp: bool) -> Option<String> {
         .iter()
         .filter_map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok())
         .collect();
-    let sockets = sockets(&text, at.port(), udp);
+    let sockets = parse_sockets(&text, address.port(), udp);
     let processes = fs::read_dir("/proc").ok()?.flatten();
     for process in processes.filter(|entry| {
         entry
@@ -74,11 +75,11 @@ fn holder(at: SocketAddr, udp: bool) -> Option<String> {
         let Ok(descriptors) = fs::read_dir(process.path().join("fd")) else {
             continue;
         };
-        let holds = descriptors.flatten().any(|fd| {
+        let has_socket = descriptors.flatten().any(|fd| {
             fs::read_link(fd.path())
-                .is_ok_and(|to| sockets.iter().any(|socket| to == Path::new(socket)))
+                .is_ok_and(|target| sockets.iter().any(|socket| target == Path::new(socket)))
         });
-        if holds {
+        if has_socket {
             return fs::read_to_string(process.path().join("comm"))
                 .ok()
                 .map(|name| name.trim_end().to_owned());
@@ -87,8 +88,9 @@ fn holder(at: SocketAddr, udp: bool) -> Option<String> {
     None
 }
 
-/// Sockets bound to a port (TCP: that listen) in a table such as /proc/net/tcp, as /proc/PID/fd names them.
-fn sockets(table: &str, port: u16, udp: bool) -> Vec<String> {
+/// Returns the sockets bound to `port` (for TCP, only listening ones) in a table such as
+/// `/proc/net/tcp`, in the form of the link targets in `/proc/PID/fd`.
+fn parse_sockets(table: &str, port: u16, udp: bool) -> Vec<String> {
     let socket = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (_, local) = fields.get(1)?.rsplit_once(':')?;
@@ -99,7 +101,7 @@ fn sockets(table: &str, port: u16, udp: bool) -> Vec<String> {
     table.lines().filter_map(socket).collect()
 }
 
-/// A network that an interface is in.
+/// An interface and one network to which it is attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Interface {
     pub(super) name: String,
@@ -108,45 +110,48 @@ pub(super) struct Interface {
 }
 
 impl Interface {
-    /// Whether an address is in this network.
-    pub(super) fn reaches(&self, address: IpAddr) -> bool {
+    /// Returns true if `address` is in this network.
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
         match (self.network, address) {
-            (IpAddr::V4(ours), IpAddr::V4(theirs)) => {
+            (IpAddr::V4(network), IpAddr::V4(other)) => {
                 let mask = u32::MAX
                     .checked_shl(32 - u32::from(self.prefix.min(32)))
                     .unwrap_or(0);
-                ours.to_bits() & mask == theirs.to_bits() & mask
+                network.to_bits() & mask == other.to_bits() & mask
             }
-            (IpAddr::V6(ours), IpAddr::V6(theirs)) => {
+            (IpAddr::V6(network), IpAddr::V6(other)) => {
                 let mask = u128::MAX
                     .checked_shl(128 - u32::from(self.prefix.min(128)))
                     .unwrap_or(0);
-                ours.to_bits() & mask == theirs.to_bits() & mask
+                network.to_bits() & mask == other.to_bits() & mask
             }
             _ => false,
         }
     }
 }
 
-/// The networks that interfaces of this machine are in.
+/// Returns the networks to which this host's interfaces are attached.
 pub(super) fn interfaces() -> Vec<Interface> {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
-    let mut all = ipv4(&read("/proc/thread-self/net/route"));
-    all.extend(ipv6(&read("/proc/thread-self/net/if_inet6")));
-    all
+    let mut interfaces_found = parse_ipv4_routes(&read("/proc/thread-self/net/route"));
+    interfaces_found.extend(parse_ipv6_addresses(&read(
+        "/proc/thread-self/net/if_inet6",
+    )));
+    interfaces_found
 }
 
-/// Routes without a gateway: Iface Destination Gateway Flags RefCnt Use Metric Mask, numbers in memory's order.
-fn ipv4(routes: &str) -> Vec<Interface> {
+/// Parses the routes without a gateway from `/proc/net/route`. The columns are Iface, Destination,
+/// Gateway, Flags, RefCnt, Use, Metric and Mask; addresses are printed in memory byte order.
+fn parse_ipv4_routes(routes: &str) -> Vec<Interface> {
     let number = |field: Option<&&str>| u32::from_str_radix(field?, 16).ok().map(u32::from_be);
     let route = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let (to, gateway, mask) = (
+        let (destination, gateway, mask) = (
             number(fields.get(1))?,
             number(fields.get(2))?,
             number(fields.get(7))?,
         );
-        let network = IpAddr::V4(Ipv4Addr::from_bits(to));
+        let network = IpAddr::V4(Ipv4Addr::from_bits(destination));
         (gateway == 0 && mask != 0).then(|| Interface {
             name: fields[0].into(),
             network,
@@ -156,16 +161,17 @@ fn ipv4(routes: &str) -> Vec<Interface> {
     routes.lines().skip(1).filter_map(route).collect()
 }
 
-/// Addresses: 32 digits, index, prefix, scope, flags, name. Link-local networks are everywhere and tell nothing.
-fn ipv6(addresses: &str) -> Vec<Interface> {
+/// Parses `/proc/net/if_inet6`. The columns are address (32 hexadecimal digits), index, prefix,
+/// scope, flags and name. Link-local networks are skipped, because every interface has one.
+fn parse_ipv6_addresses(addresses: &str) -> Vec<Interface> {
     let address = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let address = Ipv6Addr::from_bits(u128::from_str_radix(fields.first()?, 16).ok()?);
         let prefix = u8::from_str_radix(fields.get(2)?, 16)
             .ok()
             .filter(|prefix| *prefix <= 128)?;
-        let told = !address.is_unicast_link_local() && !address.is_loopback();
-        told.then(|| {
+        let is_relevant = !address.is_unicast_link_local() && !address.is_loopback();
+        is_relevant.then(|| {
             Some(Interface {
                 name: (*fields.get(5)?).into(),
                 network: IpAddr::V6(address),
@@ -176,7 +182,7 @@ fn ipv6(addresses: &str) -> Vec<Interface> {
     addresses.lines().filter_map(address).collect()
 }
 
-/// Whether there is an interface of that name in this network namespace.
+/// Returns true if this network namespace has an interface with this name.
 pub(super) fn has_interface(name: &str) -> bool {
     let devices = fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
     devices.lines().any(|line| {
@@ -185,21 +191,25 @@ pub(super) fn has_interface(name: &str) -> bool {
     })
 }
 
-/// Type of the file system that a path is on, with its subtype; what is mounted last counts.
-pub(super) fn file_system(path: &Path) -> Option<String> {
+/// Returns the type, including any subtype, of the file system that holds `path`. The topmost mount
+/// is used.
+pub(super) fn file_system_type(path: &Path) -> Option<String> {
     let path = mounts::resolve(path).ok()?;
     let mounts = mounts::list().ok()?;
-    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
-    above
-        .max_by_key(|mount| mount.point.components().count())
-        .map(|mount| mount.kind.clone())
+    let containing = mounts
+        .iter()
+        .filter(|mount| path.starts_with(&mount.mount_point));
+    containing
+        .max_by_key(|mount| mount.mount_point.components().count())
+        .map(|mount| mount.fs_type.clone())
 }
 
-/// Not local, or not keeping handles over a reboot.
-pub(super) fn is_unsuited(kind: &str) -> bool {
-    let word = kind.split('.').next().unwrap_or(kind);
+/// Returns true for file system types that are not local or whose file handles do not survive a
+/// reboot.
+pub(super) fn is_unsupported_file_system(kind: &str) -> bool {
+    let base_type = kind.split('.').next().unwrap_or(kind);
     matches!(
-        word,
+        base_type,
         "fuse"
             | "fuseblk"
             | "nfs"
@@ -216,46 +226,46 @@ pub(super) fn is_unsuited(kind: &str) -> bool {
     )
 }
 
-/// Why a file cannot be run by root.
-pub(super) fn not_executable(path: &Path) -> Option<String> {
+/// Returns the reason why root cannot execute the file, or `None` if it can.
+pub(super) fn executable_problem(path: &Path) -> Option<String> {
     match fs::metadata(path) {
-        Ok(metadata) if !metadata.is_file() => Some("is no regular file".into()),
+        Ok(metadata) if !metadata.is_file() => Some("is not a regular file".into()),
         Ok(metadata) if metadata.mode() & 0o111 == 0 => Some("is not executable".into()),
         Ok(_) => None,
         Err(error) => Some(format!("cannot be used ({error})")),
     }
 }
 
-/// Name of a user, from the local file or wherever the machine looks users up.
-pub(super) fn user(uid: u32) -> Option<String> {
-    account("passwd", Uid::from_raw(uid).as_raw())
+/// Returns the name of a user, from `/etc/passwd` or else from NSS.
+pub(super) fn user_name(uid: u32) -> Option<String> {
+    account_name("passwd", Uid::from_raw(uid).as_raw())
 }
 
-/// Name of a group.
-pub(super) fn group(gid: u32) -> Option<String> {
-    account("group", Gid::from_raw(gid).as_raw())
+/// Returns the name of a group, from `/etc/group` or else from NSS.
+pub(super) fn group_name(gid: u32) -> Option<String> {
+    account_name("group", Gid::from_raw(gid).as_raw())
 }
 
-fn account(table: &str, id: u32) -> Option<String> {
+fn account_name(table: &str, id: u32) -> Option<String> {
     let local = fs::read_to_string(format!("/etc/{table}")).unwrap_or_default();
     let find = |text: &str| {
-        accounts(text)
+        parse_accounts(text)
             .find(|(_, other)| *other == id)
             .map(|(name, _)| name)
     };
     find(&local).or_else(|| {
-        let asked = Command::new("getent")
+        let output = Command::new("getent")
             .args([table, &id.to_string()])
             .stdin(Stdio::null())
             .stderr(Stdio::null())
             .output()
             .ok()?;
-        find(&String::from_utf8_lossy(&asked.stdout))
+        find(&String::from_utf8_lossy(&output.stdout))
     })
 }
 
-/// Names and numbers of a table such as /etc/passwd.
-pub(super) fn accounts(text: &str) -> impl Iterator<Item = (String, u32)> {
+/// Parses the names and IDs from a file in the format of `/etc/passwd`.
+pub(super) fn parse_accounts(text: &str) -> impl Iterator<Item = (String, u32)> {
     text.lines().filter_map(|line| {
         let mut fields = line.split(':');
         let (name, id) = (fields.next()?, fields.nth(1)?);
@@ -268,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_of_interfaces() {
+    fn parses_interface_networks() {
         let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                       eth0\t00000000\t0100000A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
                       eth0\t0000000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
@@ -276,7 +286,7 @@ mod tests {
         let addresses = "00000000000000000000000000000001 01 80 10 80       lo\n\
                          fd000000000000000000000000000005 02 40 00 80     eth1\n\
                          fe800000000000000000000000000005 02 40 20 80     eth1\n";
-        let (v4, v6) = (ipv4(routes), ipv6(addresses));
+        let (v4, v6) = (parse_ipv4_routes(routes), parse_ipv6_addresses(addresses));
         assert_eq!((v4.len(), v6.len()), (1, 1));
         for (interface, address, expected) in [
             (&v4[0], "10.0.0.100", true),
@@ -286,7 +296,7 @@ mod tests {
             (&v6[0], "fd00:1::64", false),
         ] {
             assert_eq!(
-                interface.reaches(address.parse().unwrap()),
+                interface.contains(address.parse().unwrap()),
                 expected,
                 "{address}"
             );
@@ -295,18 +305,18 @@ mod tests {
     }
 
     #[test]
-    fn sockets_of_a_table() {
+    fn finds_listening_sockets_by_port() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
                      0: 0100007F:1CE8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4242 1 0000 100\n   \
                      1: 0100007F:1CE8 0100007F:D431 01 00000000:00000000 00:00000000 00000000     0        0 4243 1 0000 20\n";
-        assert_eq!(sockets(table, 7400, false), ["socket:[4242]"]);
-        assert_eq!(sockets(table, 7401, false), Vec::<String>::new());
+        assert_eq!(parse_sockets(table, 7400, false), ["socket:[4242]"]);
+        assert_eq!(parse_sockets(table, 7401, false), Vec::<String>::new());
     }
 
     #[test]
-    fn users_and_groups() {
-        assert_eq!(user(0).as_deref(), Some("root"));
-        assert_eq!(group(0).as_deref(), Some("root"));
-        assert_eq!(user(3_999_999_999), None);
+    fn resolves_user_and_group_names() {
+        assert_eq!(user_name(0).as_deref(), Some("root"));
+        assert_eq!(group_name(0).as_deref(), Some("root"));
+        assert_eq!(user_name(3_999_999_999), None);
     }
 }

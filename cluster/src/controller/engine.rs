@@ -1,113 +1,117 @@
-//! What the engine's reports mean. They come when something has changed, and the last one stands for those before it: what one report
-//! skipped is concluded from the next.
+//! Translates the engine's status reports into failover events. A report is sent when something
+//! changes and supersedes all earlier ones, so a transition that was not reported is inferred from
+//! the next report.
 
-use super::{Controller, Effect, Purpose};
+use super::{Controller, Effect, ScriptContext};
 use crate::failover::{Event, Phase, State};
 use fsrepl::report::Cause;
 
-/// How an engine is; of several directories, how all of them are.
+/// The status of an engine. For a module with several directories, it is the combined status of
+/// their engines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    /// The application's side.
+pub struct EngineReport {
+    /// True if the engine is the primary.
     pub primary: bool,
-    /// The directory is mounted (primary).
+    /// True if the directory is mounted (primary only).
     pub serving: bool,
-    /// Connected to the other engine.
+    /// True if it is connected to the peer's engine.
     pub session: bool,
-    /// Both have everything.
+    /// True if both copies are in sync.
     pub in_sync: bool,
-    /// It acknowledges without a secondary.
+    /// True if it acknowledges writes without a secondary.
     pub alone: bool,
-    /// All replies are held, for this reason.
-    pub holding: Option<String>,
-    /// The primary's engine does not go on, and answers errors until the application is gone.
-    pub ending: Option<Cause>,
-    /// The secondary turned its primary away.
+    /// The reason why I/O is suspended, if it is.
+    pub suspend_reason: Option<String>,
+    /// Set if the primary's engine is terminating. It fails requests with errors until the
+    /// application has exited.
+    pub exit_cause: Option<Cause>,
+    /// True if the secondary has rejected its primary.
     pub refused: bool,
-    /// The primary has left in order: both are equal and clean.
-    pub left: bool,
-    /// Why it is as it is, in its words.
+    /// True if the primary has shut down cleanly, so that both copies are equal and clean.
+    pub primary_stopped_cleanly: bool,
+    /// The engine's explanation of its state.
     pub reason: String,
 }
 
 impl Controller {
-    pub(super) fn engine_says(&mut self, report: Report) {
-        let former = std::mem::replace(&mut self.report, report.clone());
-        if report.primary && report.serving && !former.serving {
-            self.feed(Event::EngineUp);
+    pub(super) fn handle_engine_report(&mut self, report: EngineReport) {
+        let previous = std::mem::replace(&mut self.report, report.clone());
+        if report.primary && report.serving && !previous.serving {
+            self.dispatch(Event::EngineUp);
         }
-        if report.session != former.session {
-            self.feed(Event::Replication(report.session));
+        if report.session != previous.session {
+            self.dispatch(Event::Replication(report.session));
         }
-        if report.in_sync && !former.in_sync {
-            self.feed(Event::InSync);
+        if report.in_sync && !previous.in_sync {
+            self.dispatch(Event::InSync);
         }
-        // A whole session may have ended, and the next one got in sync, between two reports.
+        // A session may have ended, and the next one reached sync, between two reports.
         if report.primary
             && report.in_sync
-            && (!former.in_sync || self.agreeing.session() != self.stored.session)
+            && (!previous.in_sync || self.lease.session() != self.stored.session)
         {
-            self.begin_agreeing();
+            self.start_lease();
         }
-        if !report.in_sync && former.in_sync {
-            self.agreeing.stop();
+        if !report.in_sync && previous.in_sync {
+            self.lease.stop();
         }
         if report.primary {
-            self.primary_says(&report, &former);
+            self.handle_primary_report(&report, &previous);
         } else {
-            self.secondary_says(report, &former);
+            self.handle_secondary_report(report, &previous);
         }
     }
 
-    fn primary_says(&mut self, report: &Report, former: &Report) {
-        if let (Some(why), None) = (&report.holding, &former.holding) {
-            self.feed(Event::Holding(why.clone()));
+    fn handle_primary_report(&mut self, report: &EngineReport, previous: &EngineReport) {
+        if let (Some(reason), None) = (&report.suspend_reason, &previous.suspend_reason) {
+            self.dispatch(Event::Suspended(reason.clone()));
         }
-        if went_alone(report, former, self.machine.phase()) {
-            if former.holding.is_none() {
-                self.feed(Event::Holding(report.reason.clone()));
+        if became_degraded(report, previous, self.machine.phase()) {
+            if previous.suspend_reason.is_none() {
+                self.dispatch(Event::Suspended(report.reason.clone()));
             }
-            self.feed(Event::Degraded);
+            self.dispatch(Event::Degraded);
         }
-        if former.ending.is_none() {
-            self.ends(report);
-        }
-    }
-
-    fn secondary_says(&mut self, report: Report, former: &Report) {
-        if report.refused && !former.refused {
-            self.feed(Event::FollowRefused(report.reason));
-        }
-        if report.left && !former.left {
-            self.feed(Event::PeerClean);
+        if previous.exit_cause.is_none() {
+            self.handle_exit_cause(report);
         }
     }
 
-    fn ends(&mut self, report: &Report) {
-        match report.ending {
-            None | Some(Cause::Told) => {}
-            Some(cause @ (Cause::Superseded | Cause::Unanswered)) => {
-                self.feed(because(cause, report.reason.clone()))
+    fn handle_secondary_report(&mut self, report: EngineReport, previous: &EngineReport) {
+        if report.refused && !previous.refused {
+            self.dispatch(Event::SessionRefused(report.reason));
+        }
+        if report.primary_stopped_cleanly && !previous.primary_stopped_cleanly {
+            self.dispatch(Event::PeerClean);
+        }
+    }
+
+    fn handle_exit_cause(&mut self, report: &EngineReport) {
+        match report.exit_cause {
+            None | Some(Cause::Cancelled) => {}
+            Some(cause @ (Cause::Superseded | Cause::ArbitrationTimeout)) => {
+                self.dispatch(event_for_cause(cause, report.reason.clone()))
             }
-            // What follows is the same as for one that was killed.
-            Some(Cause::Failed | Cause::PrimaryRefused | Cause::NotReached) => {
+            // From here on, this is handled like an engine that was killed.
+            Some(Cause::Failed | Cause::PrimaryRefused | Cause::Unreachable) => {
                 self.effects.push(Effect::KillEngine)
             }
         }
     }
 
-    /// One that was killed may have said before why it does not go on.
-    pub(super) fn engine_ended(&mut self, why: Option<(Cause, String)>) {
+    /// Handles the exit of the engine. An engine that was killed may have reported the real cause
+    /// before.
+    pub(super) fn handle_engine_exit(&mut self, failure: Option<(Cause, String)>) {
         let last = std::mem::take(&mut self.report);
-        self.engine = false;
-        self.agreeing.stop();
-        self.feed(end(why, last));
+        self.engine_running = false;
+        self.lease.stop();
+        self.dispatch(exit_event(failure, last));
     }
 
-    /// It went on while no daemon was there to hear of it.
-    pub(super) fn found(&mut self, report: Report, application: bool) {
+    /// Adopts an engine that kept running while the daemon was down.
+    pub(super) fn adopt_running_engine(&mut self, report: EngineReport, application_running: bool) {
         let (phase, in_sync) = match (report.primary, report.serving) {
-            (true, true) if application => (
+            (true, true) if application_running => (
                 if report.in_sync {
                     Phase::Prim
                 } else {
@@ -120,53 +124,55 @@ impl Controller {
             (false, _) if report.in_sync => (Phase::Second, true),
             (false, _) => (Phase::Joining, false),
         };
-        self.machine.found(
+        self.machine.restore(
             phase,
             in_sync,
-            "found running by a daemon that started anew",
+            "found running after a daemon restart",
             "found",
         );
-        (self.engine, self.report) = (true, report.clone());
-        self.addressed = phase.leads();
+        (self.engine_running, self.report) = (true, report.clone());
+        self.wants_addresses = phase.is_primary();
         if phase == Phase::Starting {
-            self.effects.push(Effect::StartApplication(Purpose {
+            self.effects.push(Effect::StartApplication(ScriptContext {
                 state: State::Alone,
                 next: State::Alone,
                 action: "start",
             }));
         }
         if report.in_sync && report.primary {
-            self.begin_agreeing();
+            self.start_lease();
         }
-        self.feed(Event::Replication(report.session));
-        self.ends(&report);
+        self.dispatch(Event::Replication(report.session));
+        self.handle_exit_cause(&report);
     }
 }
 
-/// It goes on without its secondary. Whoever serves as one of a pair is told even if no report before showed the loss.
-fn went_alone(report: &Report, former: &Report, phase: Phase) -> bool {
-    let mirrored = former.holding.is_some() || former.in_sync;
+/// Returns true if the primary has begun to continue degraded. In phase `Prim`, this holds even if
+/// no earlier report showed the loss of the secondary.
+fn became_degraded(report: &EngineReport, previous: &EngineReport, phase: Phase) -> bool {
+    let was_mirrored = previous.suspend_reason.is_some() || previous.in_sync;
     report.alone
-        && report.holding.is_none()
+        && report.suspend_reason.is_none()
         && !report.in_sync
-        && (mirrored || phase == Phase::Prim)
+        && (was_mirrored || phase == Phase::Prim)
 }
 
-fn end(why: Option<(Cause, String)>, last: Report) -> Event {
-    match (why, last.ending) {
-        (None, None) => Event::Sealed,
-        (None | Some((Cause::Failed, _)), Some(cause)) => because(cause, last.reason),
-        (Some((cause, why)), _) => because(cause, why),
+fn exit_event(failure: Option<(Cause, String)>, last: EngineReport) -> Event {
+    match (failure, last.exit_cause) {
+        (None, None) => Event::Quiesced,
+        (None | Some((Cause::Failed, _)), Some(cause)) => event_for_cause(cause, last.reason),
+        (Some((cause, failure)), _) => event_for_cause(cause, failure),
     }
 }
 
-/// Only where another history has won this node's data is outdated: in all other cases it may be the newest there is.
-fn because(cause: Cause, why: String) -> Event {
+/// Maps a cause to an event. The local data is outdated only if another history has won; in all
+/// other cases it may be the newest copy.
+fn event_for_cause(cause: Cause, reason: String) -> Event {
     match cause {
-        Cause::Superseded => Event::Refused(why),
-        Cause::Unanswered => Event::HeldTooLong,
-        Cause::Told | Cause::PrimaryRefused | Cause::NotReached | Cause::Failed => {
-            Event::EngineDied(why)
+        Cause::Superseded => Event::Refused(reason),
+        Cause::ArbitrationTimeout => Event::SuspendTimeout,
+        Cause::Cancelled | Cause::PrimaryRefused | Cause::Unreachable | Cause::Failed => {
+            Event::EngineDied(reason)
         }
     }
 }
@@ -175,71 +181,80 @@ fn because(cause: Cause, why: String) -> Event {
 mod tests {
     use super::*;
 
-    fn primary() -> Report {
-        Report {
+    fn primary() -> EngineReport {
+        EngineReport {
             primary: true,
             serving: true,
-            ..Report::default()
+            ..EngineReport::default()
         }
     }
 
     #[test]
-    fn data_is_outdated_only_where_this_run_said_that_another_history_has_won() {
+    fn data_is_outdated_only_if_engine_reported_superseded() {
         let killed = || Some((Cause::Failed, "signal: 9".to_owned()));
-        let died = |why: &str| Event::EngineDied(why.into());
-        assert_eq!(end(killed(), primary()), died("signal: 9"));
-        assert_eq!(end(None, primary()), Event::Sealed);
+        let died = |reason: &str| Event::EngineDied(reason.into());
+        assert_eq!(exit_event(killed(), primary()), died("signal: 9"));
+        assert_eq!(exit_event(None, primary()), Event::Quiesced);
         let refused = |cause| Some((cause, "b serves".to_owned()));
         assert_eq!(
-            end(refused(Cause::Superseded), primary()),
+            exit_event(refused(Cause::Superseded), primary()),
             Event::Refused("b serves".into())
         );
         assert_eq!(
-            end(refused(Cause::Unanswered), primary()),
-            Event::HeldTooLong
+            exit_event(refused(Cause::ArbitrationTimeout), primary()),
+            Event::SuspendTimeout
         );
-        assert_eq!(end(refused(Cause::Told), primary()), died("b serves"));
-        // Its run directory was full, and the daemon has heard it all the same.
-        let said = Report {
-            ending: Some(Cause::Superseded),
+        assert_eq!(
+            exit_event(refused(Cause::Cancelled), primary()),
+            died("b serves")
+        );
+        // The engine could not write the cause because its run directory was full, but the daemon
+        // had received it in a report.
+        let reported = EngineReport {
+            exit_cause: Some(Cause::Superseded),
             reason: "b serves".into(),
             ..primary()
         };
         assert_eq!(
-            end(killed(), said.clone()),
+            exit_event(killed(), reported.clone()),
             Event::Refused("b serves".into())
         );
-        assert_eq!(end(None, said), Event::Refused("b serves".into()));
+        assert_eq!(
+            exit_event(None, reported),
+            Event::Refused("b serves".into())
+        );
     }
 
-    /// A report between the grant and the new state showed neither, and the module was shown as holding replies for good.
+    /// Regression test: a report between the grant and the new state showed neither, and the module
+    /// was shown with I/O suspended indefinitely.
     #[test]
-    fn going_alone_is_noticed_whatever_was_seen_before() {
-        let in_sync = Report {
+    fn degradation_is_detected_after_any_previous_report() {
+        let in_sync = EngineReport {
             session: true,
             in_sync: true,
             ..primary()
         };
-        let held = Report {
-            holding: Some("silent".into()),
+        let suspended = EngineReport {
+            suspend_reason: Some("silent".into()),
             ..primary()
         };
         let (between, alone) = (
             primary(),
-            Report {
+            EngineReport {
                 alone: true,
                 ..primary()
             },
         );
-        for former in [&in_sync, &held, &between] {
-            assert!(went_alone(&alone, former, Phase::Prim));
+        for previous in [&in_sync, &suspended, &between] {
+            assert!(became_degraded(&alone, previous, Phase::Prim));
         }
         assert!(
-            !went_alone(&held, &between, Phase::Prim) && !went_alone(&between, &held, Phase::Prim)
+            !became_degraded(&suspended, &between, Phase::Prim)
+                && !became_degraded(&between, &suspended, Phase::Prim)
         );
         assert!(
-            !went_alone(&alone, &alone, Phase::Alone)
-                && !went_alone(&alone, &Report::default(), Phase::Starting)
+            !became_degraded(&alone, &alone, Phase::Alone)
+                && !became_degraded(&alone, &EngineReport::default(), Phase::Starting)
         );
     }
 }

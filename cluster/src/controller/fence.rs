@@ -5,14 +5,14 @@ use crate::Moment;
 use crate::failover::{Event, Phase, Step};
 use crate::heartbeat::Presence;
 use crate::quorum::fence::may_reclaim_lease;
-use crate::replica::Right;
+use crate::replica::LeaseHolder;
 use std::time::Duration;
 
 impl Controller {
     /// Returns how long ago the peer was last known to be running. Only a fence that was started
     /// within this time has removed the peer that this module last replicated with.
     pub fn since_contact(&self, now: Moment) -> Duration {
-        if self.machine.presence() == Presence::Heard {
+        if self.machine.presence() == Presence::Reachable {
             return Duration::ZERO;
         }
         now.saturating_sub(self.last_contact.unwrap_or(now))
@@ -22,10 +22,12 @@ impl Controller {
     pub(super) fn track_contact(&mut self, input: &Input) {
         let view = self.machine.view();
         let contact = match input {
-            Input::Event(Event::Presence(Presence::Lost)) if view.presence == Presence::Heard => {
+            Input::Event(Event::Presence(Presence::Lost))
+                if view.presence == Presence::Reachable =>
+            {
                 self.now.saturating_sub(view.policy.profile.promote)
             }
-            Input::Event(Event::Presence(Presence::Heard)) => self.now,
+            Input::Event(Event::Presence(Presence::Reachable)) => self.now,
             // Engines can begin a session while the daemons exchange no heartbeats.
             Input::Stored(stored) if stored.session != self.stored.session => self.now,
             _ => self.last_contact.unwrap_or(self.now),
@@ -38,7 +40,7 @@ impl Controller {
         let presence = self.machine.presence();
         if self.machine.view().policy.arbitrates_by_fencing {
             if self.accepted {
-                return presence != Presence::Heard;
+                return presence != Presence::Reachable;
             }
             // A request is granted only after any fencing that it needs.
             if step.from == Phase::Asking {
@@ -51,18 +53,17 @@ impl Controller {
     /// Takes the failover lease back after a clean stop, with one attempt per session.
     pub(super) fn reclaim_lease(&mut self) {
         let view = self.machine.view();
-        let is_due = view.policy.arbitrates_by_fencing
+        let should_reclaim = view.policy.arbitrates_by_fencing
             && matches!(view.phase, Phase::Stopped | Phase::Waiting)
-            && !self.engine
+            && !self.engine_running
             && self.reclaimed != self.stored.session
-            && view
-                .peer
-                .as_ref()
-                .is_some_and(|peer| may_reclaim_lease(&self.stored.replica, &peer.party.replica));
-        if let Some(session) = self.stored.session.filter(|_| is_due) {
+            && view.peer.as_ref().is_some_and(|peer| {
+                may_reclaim_lease(&self.stored.replica, &peer.candidate.replica)
+            });
+        if let Some(session) = self.stored.session.filter(|_| should_reclaim) {
             self.reclaimed = Some(session);
             self.effects
-                .push(Effect::MoveRight(Right::Here, session, Vec::new()));
+                .push(Effect::MoveLease(LeaseHolder::Here, session, Vec::new()));
         }
     }
 }

@@ -1,73 +1,82 @@
-//! Where the right to go on is while the pair is in sync: the primary's half drives it, the secondary's records and answers.
+//! Drives the failover lease while the pair is in sync. The primary decides which node holds it,
+//! and the secondary records each decision and confirms it.
 
 use super::{Controller, Effect, Session};
 use crate::Moment;
 use crate::failover::Phase;
-use crate::quorum::lease::{Do, FailoverLease, Follower, LeaseEvent, LeaseMessage};
+use crate::quorum::lease::{FailoverLease, LeaseAction, LeaseEvent, LeaseMessage, SecondaryLease};
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{QuorumKind, notice};
+use crate::quorum::{QuorumKind, witness_notice};
 
-/// Both halves.
+/// The failover lease state of this node, for both the primary and the secondary role.
 #[derive(Clone, Debug)]
-pub struct Agreeing {
+pub struct LeaseState {
     epoch: u64,
-    leads: Option<(Session, FailoverLease)>,
-    follows: Option<(Session, Follower)>,
-    /// The primary's word that was recorded last. It repeats itself faster than a busy disk flushes.
+    primary: Option<(Session, FailoverLease)>,
+    secondary: Option<(Session, SecondaryLease)>,
+    /// The last lease message from the primary that was recorded. The primary repeats messages
+    /// faster than a busy disk can flush, so duplicates are not recorded again.
     recorded: Option<(Session, LeaseMessage)>,
-    /// When the witness was last told that this node went on without its peer; none: it has nothing to hear.
-    notice: Option<Moment>,
+    /// The time at which the witness was last notified that this node is running degraded, or
+    /// `None` if there is nothing to report.
+    last_notice: Option<Moment>,
 }
 
-impl Agreeing {
-    pub(super) fn new(epoch: u64) -> Agreeing {
-        Agreeing {
+impl LeaseState {
+    pub(super) fn new(epoch: u64) -> LeaseState {
+        LeaseState {
             epoch,
-            leads: None,
-            follows: None,
+            primary: None,
+            secondary: None,
             recorded: None,
-            notice: None,
+            last_notice: None,
         }
     }
 
-    /// The session that this node's half as primary is for.
+    /// Returns the session for which this node manages the lease as primary, if any.
     pub(super) fn session(&self) -> Option<Session> {
-        self.leads.as_ref().map(|(session, _)| *session)
+        self.primary.as_ref().map(|(session, _)| *session)
     }
 
-    /// The pair is not in sync any more.
+    /// Stops managing the lease, because the pair is no longer in sync.
     pub(super) fn stop(&mut self) {
-        self.leads = None;
+        self.primary = None;
     }
 
-    /// What was to follow the record has not happened either.
-    pub(super) fn right_stays(&mut self, session: Session, now: Moment) {
+    /// Handles a failure to record a lease transfer. The effects that depended on the record were
+    /// not performed either.
+    pub(super) fn on_record_failed(&mut self, session: Session, now: Moment) {
         self.recorded = None;
-        if let Some((_, lease)) = self.leads.as_mut().filter(|(own, _)| *own == session) {
-            lease.not_recorded(now);
+        if let Some((_, lease)) = self
+            .primary
+            .as_mut()
+            .filter(|(lease_session, _)| *lease_session == session)
+        {
+            lease.on_record_failed(now);
         }
     }
 
-    /// Whether either node can fail; none: there is no pair in sync, or this node is the secondary.
-    pub fn armed(&self) -> Option<bool> {
-        self.leads.as_ref().map(|(_, lease)| lease.armed())
+    /// Returns whether the pair can tolerate the failure of either node, or `None` if the pair is
+    /// not in sync or this node is the secondary.
+    pub fn is_armed(&self) -> Option<bool> {
+        self.primary.as_ref().map(|(_, lease)| lease.is_armed())
     }
 
-    /// They only have to agree with each other, which takes a moment.
-    pub fn waits_for_peer(&self) -> bool {
-        self.leads
+    /// Returns true if the lease only awaits a confirmation from the peer, which arrives quickly.
+    pub fn is_waiting_for_peer(&self) -> bool {
+        self.primary
             .as_ref()
-            .is_some_and(|(_, lease)| lease.waits_for_peer())
+            .is_some_and(|(_, lease)| lease.is_waiting_for_peer())
     }
 
-    /// Nothing waits for time but the witness' pulse.
-    pub fn rests(&self) -> bool {
-        self.armed() != Some(false) && self.notice.is_none()
+    /// Returns true if no timer is pending, apart from the periodic witness check.
+    pub fn is_idle(&self) -> bool {
+        self.is_armed() != Some(false) && self.last_notice.is_none()
     }
 }
 
 impl Controller {
-    pub(super) fn begin_agreeing(&mut self) {
+    pub(super) fn start_lease(&mut self) {
         let Some(session) = self.stored.session else {
             return;
         };
@@ -75,100 +84,111 @@ impl Controller {
         let lease = FailoverLease::new(
             policy.kind,
             policy.profile,
-            (self.me, self.peer),
+            (self.local_node, self.peer),
             session.0,
-            self.agreeing.epoch,
+            self.lease.epoch,
             self.now,
         );
-        self.agreeing.leads = Some((session, lease));
-        self.agreeing.notice = None;
+        self.lease.primary = Some((session, lease));
+        self.lease.last_notice = None;
     }
 
-    /// `at`: an answer of the quorum is as old as its question.
-    pub(super) fn agree(&mut self, at: Moment, event: &LeaseEvent) {
-        let Some((session, lease)) = &mut self.agreeing.leads else {
+    /// Feeds an event to the primary's lease state machine. For a response from the quorum, `at` is
+    /// the time at which the request was sent.
+    pub(super) fn step_lease(&mut self, at: Moment, event: &LeaseEvent) {
+        let Some((session, lease)) = &mut self.lease.primary else {
             return;
         };
-        let todo = lease.step(at, event);
-        self.effects
-            .extend(effects(*session, lease.armed(), &mut todo.into_iter()));
+        let actions = lease.step(at, event);
+        self.effects.extend(to_effects(
+            *session,
+            lease.is_armed(),
+            &mut actions.into_iter(),
+        ));
     }
 
-    /// In the session that it was meant for.
-    pub(super) fn word(&mut self, session: Session, word: LeaseMessage) {
-        if matches!(word, LeaseMessage::Given(_) | LeaseMessage::Taken(_)) {
+    /// Handles a lease message from the peer, in the session for which it was sent.
+    pub(super) fn on_lease_message(&mut self, session: Session, message: LeaseMessage) {
+        if matches!(message, LeaseMessage::Given(_) | LeaseMessage::Taken(_)) {
             if self
-                .agreeing
-                .leads
+                .lease
+                .primary
                 .as_ref()
-                .is_some_and(|(own, _)| *own == session)
+                .is_some_and(|(lease_session, _)| *lease_session == session)
             {
-                self.agree(self.now, &LeaseEvent::Word(word));
+                self.step_lease(self.now, &LeaseEvent::Message(message));
             }
             return;
         }
         if self
-            .agreeing
-            .follows
+            .lease
+            .secondary
             .as_ref()
-            .is_none_or(|(known, _)| *known != session)
+            .is_none_or(|(secondary_session, _)| *secondary_session != session)
         {
-            self.agreeing.follows = Some((session, Follower::default()));
+            self.lease.secondary = Some((session, SecondaryLease::default()));
         }
-        let Some((right, answer)) = self
-            .agreeing
-            .follows
+        let Some((holder, response)) = self
+            .lease
+            .secondary
             .as_mut()
-            .and_then(|(_, follower)| follower.hear(word))
+            .and_then(|(_, follower)| follower.handle_message(message))
         else {
             return;
         };
-        let say = Effect::Say(session, answer);
-        let repeated = self.agreeing.recorded.replace((session, word)) == Some((session, word));
-        let stands = self.report.in_sync
+        let send_response = Effect::SendLeaseMessage(session, response);
+        let repeated = self.lease.recorded.replace((session, message)) == Some((session, message));
+        let is_recorded = self.report.in_sync
             && self.stored.session == Some(session)
-            && self.stored.replica.right == right;
-        self.effects.push(if repeated && stands {
-            say
+            && self.stored.replica.lease_holder == holder;
+        self.effects.push(if repeated && is_recorded {
+            send_response
         } else {
-            Effect::MoveRight(right, session, vec![say])
+            Effect::MoveLease(holder, session, vec![send_response])
         });
     }
 
-    /// Who went on by the peer's consent or by its own right tells the witness, so that a peer whose disk is put back in time finds out.
-    pub(super) fn tell_witness(&mut self) {
+    /// Periodically notifies the witness while this node runs degraded with the peer's consent or
+    /// under its own lease. A peer whose disk has been rolled back then learns that it is outdated.
+    pub(super) fn notify_witness(&mut self) {
         let policy = &self.machine.view().policy;
-        let alone = matches!(self.machine.phase(), Phase::Alone | Phase::Returning)
+        let is_degraded = matches!(self.machine.phase(), Phase::Alone | Phase::Returning)
             && self.stored.replica.alone;
-        if !alone || policy.kind != QuorumKind::Witness {
-            self.agreeing.notice = None;
+        if !is_degraded || policy.kind != QuorumKind::Witness {
+            self.lease.last_notice = None;
             return;
         }
         if self
-            .agreeing
-            .notice
+            .lease
+            .last_notice
             .is_some_and(|at| self.now.saturating_sub(at) < policy.profile.witness_away * 4)
         {
             return;
         }
-        self.agreeing.notice = Some(self.now);
-        self.effects
-            .extend(notice(self.me, &self.stored.replica).map(Effect::TellWitness));
+        self.lease.last_notice = Some(self.now);
+        self.effects.extend(
+            witness_notice(self.local_node, &self.stored.replica).map(Effect::SendToWitness),
+        );
     }
 }
 
-/// What comes behind a record happens only if that is on the disk.
-fn effects(session: Session, armed: bool, todo: &mut dyn Iterator<Item = Do>) -> Vec<Effect> {
+/// Converts lease actions to effects. The actions that follow a record are nested in it, so that
+/// they run only once it is durable.
+fn to_effects(
+    session: Session,
+    armed: bool,
+    actions: &mut dyn Iterator<Item = LeaseAction>,
+) -> Vec<Effect> {
     let mut effects = Vec::new();
-    while let Some(one) = todo.next() {
-        effects.push(match one {
-            // Once armed it is watched all the time.
-            Do::Witness(WitnessRequest::Query) | Do::Ping if armed => continue,
-            Do::Witness(WitnessRequest::Query) | Do::Ping => Effect::AskQuorum,
-            Do::Witness(request) => Effect::TellWitness(request),
-            Do::Say(word) => Effect::Say(session, word),
-            Do::Record(right) => {
-                Effect::MoveRight(right, session, self::effects(session, armed, todo))
+    while let Some(action) = actions.next() {
+        effects.push(match action {
+            // Once the lease is armed, the quorum is monitored continuously anyway.
+            LeaseAction::Witness(WitnessRequest::Query) | LeaseAction::Ping if armed => continue,
+            LeaseAction::Witness(WitnessRequest::Query) | LeaseAction::Ping => Effect::QueryQuorum,
+            LeaseAction::Witness(request) => Effect::SendToWitness(request),
+            LeaseAction::Send(message) => Effect::SendLeaseMessage(session, message),
+            LeaseAction::Record(holder) => {
+                Effect::MoveLease(holder, session, self::to_effects(session, armed, actions))
             }
         });
     }

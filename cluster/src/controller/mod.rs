@@ -1,349 +1,368 @@
-//! One mirror module on one node, as decisions: what happens goes in, what is to be done comes out.
+//! The decision logic for one mirror module on one node. It maps each [`Input`] to a list of
+//! [`Effect`]s.
 //!
 //! ```text
-//! Input ─→ engine.rs  what the engine's reports mean              ─┐
-//!      ├─→ lease.rs   where the right to go on is while in sync    ├─→ failover::Machine ─→ Step ─→ Effect
-//!      └─→ here        the peer's question, grants, the operator    ─┘
+//! Input ─→ engine.rs  interprets the engine's reports        ─┐
+//!       ├─→ lease.rs   manages the failover lease              ├─→ failover::Machine ─→ Step ─→ Effect
+//!       └─→ mod.rs     peer requests, grants, operator commands ─┘
 //! ```
-//! Nothing here waits, reads a clock, draws a number or sees a disk. Whoever drives it does the effects in their order, and gives what
-//! comes of them as further inputs before anything else. The daemon does so for real (`daemon/mirror/effects.rs`), and the tests'
-//! simulator in virtual time: the histories that it plays run these lines.
+//!
+//! This module never blocks, reads a clock, generates random numbers or accesses a disk. The driver
+//! executes the effects in order and feeds their results back as inputs before any other input. The
+//! daemon does this in `daemon/mirror/effects.rs`, and the simulator does it in virtual time, so
+//! simulated histories run the shipped code.
 
 mod engine;
 mod fence;
 mod lease;
 
-pub use engine::Report;
-pub use fsrepl::node::change::Change;
+pub use engine::EngineReport;
+pub use fsrepl::node::change::IdentityChange;
 pub use fsrepl::report::Cause;
-pub use lease::Agreeing;
+pub use lease::LeaseState;
 
 use crate::failover::{Accept, Action, Command, Event, Machine, Phase, State, Step};
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{Answer, PeerQuestion, consent};
-use crate::replica::{Candidate, Data, Generation, Replica, Right, Role};
+use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent};
+use crate::replica::{Candidate, DataState, Generation, LeaseHolder, Replica, Role};
 use crate::{Moment, NodeId};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// After `stop` with force, an application is killed.
-const FORCE: Duration = Duration::from_secs(10);
+/// The time after a forced `stop` at which the application is killed.
+const FORCE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One session of a generation; of several directories, one of each.
+/// Identifies one session of a generation. For a module with several directories, it stands for one
+/// session of each.
 pub type Session = (Generation, u64);
 
-/// What the disk of this node holds of the module, as it was last read or recorded.
+/// The module's durable state on this node, as last read or written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// For the decisions: all directories as one.
+    /// The combined replica state of all directories.
     pub replica: Replica,
-    /// There is a replica at all; else the directory is somebody's whom nothing here protects yet.
+    /// True if a replica exists. Otherwise the directory holds data that is not protected yet.
     pub exists: bool,
-    /// None: not all directories have one.
+    /// The current session, or `None` unless all directories have one.
     pub session: Option<Session>,
 }
 
-/// What happens.
+/// An input to the controller.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Input {
-    /// Time passes.
+    /// A periodic timer tick.
     Tick,
-    /// What the failover table knows by name.
+    /// An event that the failover table handles directly.
     Event(Event),
-    /// The disk was read, or something was recorded on it.
+    /// The durable state was read or written.
     Stored(Stored),
-    /// A daemon that starts finds the engine at work; with true, the application too.
-    Found(Report, bool),
-    /// The engine says of itself.
-    Engine(Report),
-    /// The engine is gone: none, in order; else with its last word about why.
-    EngineEnded(Option<(Cause, String)>),
-    /// [`Effect::Ask`] was granted. With it: generations that the peer gave up.
+    /// A starting daemon found the engine running. The flag is true if the application is running
+    /// too.
+    FoundRunning(EngineReport, bool),
+    /// A status report from the engine.
+    Engine(EngineReport),
+    /// The engine has exited: `None` after a clean shutdown, otherwise with its last reported cause
+    /// and reason.
+    EngineExited(Option<(Cause, String)>),
+    /// [`Effect::RequestPromotion`] was granted. Holds the generations that the peer has given up.
     Granted(Vec<Generation>),
-    /// The peer wants to go on without this node.
-    Question(PeerQuestion),
-    /// [`Effect::GiveWay`] is on the disk.
-    GaveWay(Answer),
-    /// About the right to go on, from the peer.
-    Word(Session, LeaseMessage),
-    /// What the quorum said, and how long before now it was asked.
+    /// The peer requests consent to continue without this node.
+    PeerRequest(ConsentRequest),
+    /// [`Effect::RecordConsent`] is durable.
+    ConsentRecorded(ConsentResponse),
+    /// A failover lease message from the peer.
+    LeaseMessage(Session, LeaseMessage),
+    /// A response from the quorum, and the time since the request was sent.
     Quorum(LeaseEvent, Duration),
-    /// [`Effect::MoveRight`] could not be recorded.
-    RightStays(Session),
+    /// [`Effect::MoveLease`] could not be recorded.
+    LeaseMoveFailed(Session),
     /// [`Effect::AddAddresses`] failed.
     AddressesFailed(String),
 }
 
-/// What the application's scripts are told: where the module is, where it goes, and why.
+/// The context passed to the application's scripts: the current state, the next state and the cause
+/// of the transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Purpose {
-    /// Now.
+pub struct ScriptContext {
+    /// The current state.
     pub state: State,
-    /// Afterwards.
+    /// The state after the transition.
     pub next: State,
     /// `start`, `stop`, `restart`, `swap`, `failover`, …
     pub action: &'static str,
 }
 
-/// A primary's beginning.
+/// The parameters for starting the engine as primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promotion {
-    /// None: a new one.
+    /// The generation to begin, or `None` to create a new one.
     pub generation: Option<Generation>,
-    /// Generations that are past by it.
+    /// The generations that this promotion supersedes.
     pub superseded: Vec<Generation>,
-    /// By the operator's word, which overrules the quorum's record.
+    /// True if the operator confirmed it with `--accept`, which overrides the quorum's record.
     pub accepted: bool,
-    /// Only after the other node was switched off, where a command does that.
+    /// True if the peer must be fenced first, provided that a fence command is configured.
     pub fence: bool,
 }
 
-/// What is to be done. The daemon does it in this order, before the next input.
+/// An action for the driver. Effects are executed in order, before the next input.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Say so to the operator. With true, clients may still be sent here.
-    Tell(Step, bool),
-    /// Start the engine as secondary; with true, what only this node has is kept apart and given up (→ [`Input::Engine`]).
-    Follow(bool),
-    /// Start the engine as primary (→ [`Input::Engine`], [`Input::EngineEnded`]).
+    /// Reports a state transition to the operator. The flag is true if clients may still be routed
+    /// to this node.
+    PublishTransition(Step, bool),
+    /// Starts the engine as secondary (→ [`Input::Engine`]). If the flag is true, data that only
+    /// this node has is preserved as a conflict copy and then overwritten.
+    StartSecondary(bool),
+    /// Starts the engine as primary (→ [`Input::Engine`], [`Input::EngineExited`]).
     Promote(Promotion),
-    /// Tell the engine to end (→ [`Input::EngineEnded`]).
-    EndEngine,
-    /// End the engine, and read the disk (→ [`Input::Stored`]).
+    /// Requests that the engine exit (→ [`Input::EngineExited`]).
+    RequestEngineExit,
+    /// Stops the engine and reads the durable state (→ [`Input::Stored`]).
     StopEngine,
-    /// A primary drains and leaves (→ [`Input::EngineEnded`]); a secondary takes nothing any more, and is gone (→ [`Input::Stored`]).
-    Seal,
-    /// It has failed, whatever it still does.
+    /// A primary drains and exits (→ [`Input::EngineExited`]). A secondary stops accepting
+    /// operations and exits (→ [`Input::Stored`]).
+    Quiesce,
+    /// Kills an engine that has failed, whatever it is still doing.
     KillEngine,
-    /// Acknowledge nothing any more, and answer with errors.
+    /// Makes the engine stop acknowledging writes and fail requests with errors.
     FenceEngine,
-    /// The secondary is there: connect now.
-    Dial,
-    /// Record an intent, and ask whether this node may lead (→ [`Input::Stored`], [`Input::Granted`], [`Event::Refused`]). With true, the
-    /// peer may have gone on long ago.
-    Ask(Candidate, bool),
-    /// The answer does not matter any more.
-    StopAsking,
-    /// Record that the peer goes on as this generation (→ [`Input::Stored`], [`Input::GaveWay`]; nothing: it was not recorded).
-    GiveWay(Generation, Answer),
-    /// To the peer's question.
-    Answer(Answer),
-    /// On the disk when this is done (→ [`Input::Stored`]).
-    Record(Change),
-    /// The right to go on moves, in this session only; what follows happens only if that is on the disk (→ [`Input::Stored`],
-    /// [`Input::RightStays`]).
-    MoveRight(Right, Session, Vec<Effect>),
-    /// Tell the witness that the operator has decided for this generation.
-    Overrule(Generation),
-    /// To the peer.
-    Say(Session, LeaseMessage),
-    /// What does it say now? (→ [`Input::Quorum`])
-    AskQuorum,
-    /// (→ [`Input::Quorum`])
-    TellWitness(WitnessRequest),
-    /// Take and announce them (→ [`Input::AddressesFailed`]).
-    AddAddresses(Purpose),
-    /// Give them up.
-    RemoveAddresses(Purpose),
-    /// (→ [`Event::AppStarted`], [`Event::AppFailed`])
-    StartApplication(Purpose),
-    /// (→ [`Event::AppStopped`])
-    StopApplication(Purpose),
-    /// The same with force.
-    ForceApplication(Purpose),
-    /// And whoever holds its directories.
-    KillApplication(Purpose),
+    /// Makes the engine connect immediately, because the secondary is ready.
+    ConnectNow,
+    /// Records the intent and requests permission to become primary (→ [`Input::Stored`],
+    /// [`Input::Granted`], [`Event::Refused`]). The flag is true if the peer may have continued
+    /// without this node long ago.
+    RequestPromotion(Candidate, bool),
+    /// Cancels the outstanding promotion request.
+    CancelPromotionRequest,
+    /// Records that the peer continues with this generation (→ [`Input::Stored`],
+    /// [`Input::ConsentRecorded`]). No input follows if it could not be recorded.
+    RecordConsent(Generation, ConsentResponse),
+    /// Responds to the peer's request.
+    Respond(ConsentResponse),
+    /// Records a change durably (→ [`Input::Stored`]).
+    Record(IdentityChange),
+    /// Moves the failover lease, for this session only. The nested effects are executed only once
+    /// the move is durable (→ [`Input::Stored`], [`Input::LeaseMoveFailed`]).
+    MoveLease(LeaseHolder, Session, Vec<Effect>),
+    /// Informs the witness that the operator has chosen this generation.
+    OverrideWitness(Generation),
+    /// Sends a failover lease message to the peer.
+    SendLeaseMessage(Session, LeaseMessage),
+    /// Queries the current state of the quorum (→ [`Input::Quorum`]).
+    QueryQuorum,
+    /// Sends a request to the witness (→ [`Input::Quorum`]).
+    SendToWitness(WitnessRequest),
+    /// Acquires and announces the virtual addresses (→ [`Input::AddressesFailed`]).
+    AddAddresses(ScriptContext),
+    /// Releases the virtual addresses.
+    RemoveAddresses(ScriptContext),
+    /// Starts the application (→ [`Event::AppStarted`], [`Event::AppFailed`]).
+    StartApplication(ScriptContext),
+    /// Stops the application (→ [`Event::AppStopped`]).
+    StopApplication(ScriptContext),
+    /// Stops the application with force.
+    ForceStopApplication(ScriptContext),
+    /// Kills the application and every process that uses its directories.
+    KillApplication(ScriptContext),
 }
 
-/// Why a command was not carried out.
+/// The reason why a command was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// In the operator's words.
-    pub why: String,
-    /// The word with which it would be.
-    pub needs: Option<Accept>,
+    /// The explanation for the operator.
+    pub reason: String,
+    /// The `--accept` value with which the command would be carried out, if any.
+    pub required_accept: Option<Accept>,
 }
 
 impl Refusal {
-    /// None: it is no refusal.
-    fn of(step: &Step, machine: &Machine) -> Option<Refusal> {
-        let needs = machine
+    /// Returns the refusal that `step` represents, or `None` if it is not a refusal.
+    fn from_step(step: &Step, machine: &Machine) -> Option<Refusal> {
+        let required_accept = machine
             .view()
-            .needed()
+            .required_accept()
             .filter(|_| step.reason_code == "word_needed");
-        step.refused().then(|| Refusal {
-            why: step.reason.clone(),
-            needs,
+        step.is_refusal().then(|| Refusal {
+            reason: step.reason.clone(),
+            required_accept,
         })
     }
 }
 
 impl From<&str> for Refusal {
-    fn from(why: &str) -> Refusal {
+    fn from(reason: &str) -> Refusal {
         Refusal {
-            why: why.to_owned(),
-            needs: None,
+            reason: reason.to_owned(),
+            required_accept: None,
         }
     }
 }
 
-/// How far the application's end has got.
+/// The progress of stopping the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stopping {
-    /// Or there is nothing left but to kill it, once more if need be.
-    No,
-    Asked,
-    /// Since when.
+enum StopProgress {
+    /// No stop is in progress, or the only remaining step is to kill the application, repeatedly if
+    /// necessary.
+    Idle,
+    Requested,
+    /// A forced stop began at this time.
     Forced(Moment),
 }
 
-/// The module. All of it changes in [`Controller::handle`] only.
+/// The state of one mirror module. It changes only in [`Controller::handle`].
 #[derive(Clone, Debug)]
 pub struct Controller {
     machine: Machine,
-    me: NodeId,
+    local_node: NodeId,
     peer: NodeId,
     now: Moment,
     stored: Stored,
-    /// An engine was started and is not known to be gone.
-    engine: bool,
-    /// Its last; as if it had said nothing before the first one.
-    report: Report,
-    /// The generation that may begin, none for a new one, and what is past by it.
+    /// True if an engine was started and is not known to have exited.
+    engine_running: bool,
+    /// The engine's latest report, or the default before the first one.
+    report: EngineReport,
+    /// The granted generation (`None` for a new one) and the generations that it supersedes.
     granted: Option<(Option<Generation>, Vec<Generation>)>,
     accepted: bool,
-    fence: bool,
+    fence_peer_first: bool,
     /// See [`Controller::since_contact`]; `None` before the first input.
     last_contact: Option<Moment>,
     /// The session whose failover lease this node has tried to take back after a clean stop.
     reclaimed: Option<Session>,
-    /// Everything that was acknowledged was here when this node took the lead; none: an earlier daemon did that.
-    whole: Option<bool>,
-    agreeing: Agreeing,
-    stopping: Stopping,
-    addressed: bool,
+    /// Whether this node had all acknowledged writes when it became primary. `None` if unknown, for
+    /// example because an earlier daemon promoted it.
+    has_all_acked_writes: Option<bool>,
+    lease: LeaseState,
+    stopping: StopProgress,
+    wants_addresses: bool,
     action: &'static str,
-    refused: Option<Refusal>,
+    last_refusal: Option<Refusal>,
     queue: VecDeque<Event>,
     effects: Vec<Effect>,
 }
 
 impl Controller {
-    /// Stopped, until it is told otherwise. `epoch`: of this daemon; later ones have higher numbers.
-    pub fn new(machine: Machine, me: NodeId, peer: NodeId, epoch: u64) -> Controller {
+    /// Creates a controller in the stopped state. `epoch` identifies this daemon process; later
+    /// processes have higher numbers.
+    pub fn new(machine: Machine, local_node: NodeId, peer: NodeId, epoch: u64) -> Controller {
         Controller {
             machine,
-            me,
+            local_node,
             peer,
             now: Moment::ZERO,
             stored: Stored::default(),
-            engine: false,
-            report: Report::default(),
+            engine_running: false,
+            report: EngineReport::default(),
             granted: None,
             accepted: false,
-            fence: false,
+            fence_peer_first: false,
             last_contact: None,
             reclaimed: None,
-            whole: None,
-            agreeing: Agreeing::new(epoch),
-            stopping: Stopping::No,
-            addressed: false,
+            has_all_acked_writes: None,
+            lease: LeaseState::new(epoch),
+            stopping: StopProgress::Idle,
+            wants_addresses: false,
             action: "start",
-            refused: None,
+            last_refusal: None,
             queue: VecDeque::new(),
             effects: Vec::new(),
         }
     }
 
-    /// Takes in what happened at `now`, and says what is to be done.
+    /// Processes an input that occurred at `now` and returns the effects to execute.
     pub fn handle(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         self.now = now;
         self.track_contact(&input);
         match input {
             Input::Tick => self.tick(),
-            Input::Event(event) => self.event(event),
+            Input::Event(event) => self.handle_event(event),
             Input::Stored(stored) => {
                 self.stored = stored;
-                self.feed(Event::Replica(self.stored.replica.clone()));
+                self.dispatch(Event::Replica(self.stored.replica.clone()));
             }
-            Input::Found(report, application) => self.found(report, application),
-            Input::Engine(report) => self.engine_says(report),
-            Input::EngineEnded(why) => self.engine_ended(why),
+            Input::FoundRunning(report, application) => {
+                self.adopt_running_engine(report, application)
+            }
+            Input::Engine(report) => self.handle_engine_report(report),
+            Input::EngineExited(reason) => self.handle_engine_exit(reason),
             Input::Granted(superseded) => {
-                // What was given up since is not begun.
+                // Ignore the grant if the intent has been withdrawn in the meantime.
                 if let Some(next) = self.stored.replica.intent {
                     self.granted = Some((Some(next), superseded));
-                    self.feed(Event::Granted);
+                    self.dispatch(Event::Granted);
                 }
             }
-            Input::Question(question) => self.question(&question),
-            Input::GaveWay(answer) => {
-                // The old session has ended before it is said.
-                self.feed(Event::Consented);
-                self.effects.push(Effect::Answer(answer));
+            Input::PeerRequest(request) => self.handle_peer_request(&request),
+            Input::ConsentRecorded(answer) => {
+                // The old session must end before the consent is sent.
+                self.dispatch(Event::Consented);
+                self.effects.push(Effect::Respond(answer));
             }
-            Input::Word(session, word) => self.word(session, word),
-            Input::Quorum(said, age) => self.agree(now.saturating_sub(age), &said),
-            Input::RightStays(session) => self.agreeing.right_stays(session, now),
-            Input::AddressesFailed(why) => {
-                if std::mem::take(&mut self.addressed) {
-                    self.feed(Event::AppFailed(why));
+            Input::LeaseMessage(session, message) => self.on_lease_message(session, message),
+            Input::Quorum(response, age) => self.step_lease(now.saturating_sub(age), &response),
+            Input::LeaseMoveFailed(session) => self.lease.on_record_failed(session, now),
+            Input::AddressesFailed(reason) => {
+                if std::mem::take(&mut self.wants_addresses) {
+                    self.dispatch(Event::AppFailed(reason));
                 }
             }
         }
         std::mem::take(&mut self.effects)
     }
 
-    /// What a command would lead to, without doing it.
+    /// Returns the steps that `command` would cause, without executing it.
     ///
     /// # Errors
-    /// It would be refused, for this reason.
-    pub fn foresee(&self, now: Moment, command: Command) -> Result<Vec<Step>, Refusal> {
+    /// The reason why the command would be refused.
+    pub fn dry_run(&self, now: Moment, command: Command) -> Result<Vec<Step>, Refusal> {
         let mut machine = self.machine.clone();
-        let steps = machine.on(now, Event::Command(command));
+        let steps = machine.handle_event(now, Event::Command(command));
         steps
             .iter()
-            .find_map(|step| Refusal::of(step, &machine))
+            .find_map(|step| Refusal::from_step(step, &machine))
             .map_or(Ok(steps), Err)
     }
 
-    /// Why the latest command was refused, said once.
-    pub fn refusal(&mut self) -> Option<Refusal> {
-        self.refused.take()
+    /// Returns and clears the reason why the latest command was refused.
+    pub fn take_refusal(&mut self) -> Option<Refusal> {
+        self.last_refusal.take()
     }
 
-    /// The failover machine, as it stands.
+    /// Returns the failover state machine.
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// Whether either node can fail.
-    pub fn agreeing(&self) -> &Agreeing {
-        &self.agreeing
+    /// Returns the state of the failover lease, which determines whether the pair can survive the
+    /// failure of either node.
+    pub fn lease(&self) -> &LeaseState {
+        &self.lease
     }
 
-    /// The virtual addresses are to be here.
-    pub fn addressed(&self) -> bool {
-        self.addressed
+    /// Returns true if the virtual addresses should be on this node.
+    pub fn wants_addresses(&self) -> bool {
+        self.wants_addresses
     }
 
-    /// Everything that was acknowledged before was here when this node took the lead; none: nobody knows.
-    pub fn whole(&self) -> Option<bool> {
-        self.whole
+    /// Returns whether this node had all previously acknowledged writes when it became primary, or
+    /// `None` if that is unknown.
+    pub fn has_all_acked_writes(&self) -> Option<bool> {
+        self.has_all_acked_writes
     }
 
-    /// Nothing waits for time.
-    pub fn rests(&self) -> bool {
+    /// Returns true if no timer is pending.
+    pub fn is_idle(&self) -> bool {
         matches!(
             self.machine.phase(),
             Phase::Stopped | Phase::Second | Phase::Prim
-        ) && self.agreeing.rests()
+        ) && self.lease.is_idle()
     }
 
-    /// For what is done to the application outside of a step.
-    pub fn purpose(&self) -> Purpose {
-        Purpose {
+    /// Returns the script context for an action on the application outside of a state transition.
+    pub fn script_context(&self) -> ScriptContext {
+        ScriptContext {
             state: self.machine.phase().state(false),
             next: State::Wait,
             action: self.action,
@@ -352,202 +371,226 @@ impl Controller {
 
     fn tick(&mut self) {
         self.reclaim_lease();
-        self.feed(Event::Tick);
-        self.agree(self.now, &LeaseEvent::Tick);
-        self.tell_witness();
-        if let Stopping::Forced(since) = self.stopping
-            && self.now.saturating_sub(since) > FORCE
+        self.dispatch(Event::Tick);
+        self.step_lease(self.now, &LeaseEvent::Tick);
+        self.notify_witness();
+        if let StopProgress::Forced(since) = self.stopping
+            && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
         {
             self.kill_now();
         }
     }
 
-    fn event(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match &event {
             Event::Peer(facts) => {
-                let before = self.machine.view().peer.as_ref().map(|facts| facts.state);
+                let previous_state = self.machine.view().peer.as_ref().map(|facts| facts.state);
                 if self.report.primary
                     && !self.report.session
                     && facts.state == State::Second
-                    && before != Some(State::Second)
+                    && previous_state != Some(State::Second)
                 {
-                    self.effects.push(Effect::Dial);
+                    self.effects.push(Effect::ConnectNow);
                 }
             }
-            Event::AppStopped => self.stopping = Stopping::No,
-            Event::Command(_) => self.refused = None,
+            Event::AppStopped => self.stopping = StopProgress::Idle,
+            Event::Command(_) => self.last_refusal = None,
             _ => {}
         }
         let replaced = matches!(event, Event::Replaced(_));
-        self.feed(event);
-        // Where no engine runs, that another history has won is recorded here; else on the way out.
-        let rests = matches!(self.machine.phase(), Phase::Waiting | Phase::Stopped) && !self.engine;
-        if replaced && rests && self.stored.exists && self.stored.replica.data == Data::Uptodate {
-            self.effects.push(Effect::Record(Change::Superseded));
+        self.dispatch(event);
+        // If no engine is running, record here that another history has won. Otherwise it is
+        // recorded while the engine shuts down.
+        let is_idle =
+            matches!(self.machine.phase(), Phase::Waiting | Phase::Stopped) && !self.engine_running;
+        if replaced
+            && is_idle
+            && self.stored.exists
+            && self.stored.replica.data == DataState::Uptodate
+        {
+            self.effects
+                .push(Effect::Record(IdentityChange::Superseded));
         }
     }
 
-    /// Tells the machine, and what follows from that.
-    fn feed(&mut self, event: Event) {
+    /// Passes `event` to the state machine, followed by all events that result from it.
+    fn dispatch(&mut self, event: Event) {
         self.queue.push_back(event);
         while let Some(event) = self.queue.pop_front() {
-            for step in self.machine.on(self.now, event) {
-                self.step(step);
+            for step in self.machine.handle_event(self.now, event) {
+                self.apply_step(step);
             }
         }
     }
 
-    fn step(&mut self, step: Step) {
-        if let Some(refusal) = Refusal::of(&step, &self.machine) {
-            self.refused = Some(refusal);
+    fn apply_step(&mut self, step: Step) {
+        if let Some(refusal) = Refusal::from_step(&step, &self.machine) {
+            self.last_refusal = Some(refusal);
             return;
         }
-        self.action = action_word(step.from, step.reason_code);
-        let serves = matches!(self.machine.phase(), Phase::Alone | Phase::Prim);
-        self.effects.push(Effect::Tell(step.clone(), serves));
+        self.action = script_action(step.from, step.reason_code);
+        let is_serving = matches!(self.machine.phase(), Phase::Alone | Phase::Prim);
+        self.effects
+            .push(Effect::PublishTransition(step.clone(), is_serving));
         for &action in &step.actions {
-            self.act(action, &step);
+            self.apply_action(action, &step);
         }
     }
 
-    fn act(&mut self, action: Action, step: &Step) {
+    fn apply_action(&mut self, action: Action, step: &Step) {
         let effect = match action {
-            Action::Follow | Action::FollowKeeping => {
-                (self.engine, self.report) = (true, Report::default());
-                Effect::Follow(action == Action::FollowKeeping)
+            Action::StartSecondary | Action::StartSecondaryWithConflictCopy => {
+                (self.engine_running, self.report) = (true, EngineReport::default());
+                Effect::StartSecondary(action == Action::StartSecondaryWithConflictCopy)
             }
-            Action::Leave if self.engine => Effect::EndEngine,
-            Action::Leave => {
+            Action::CloseSession if self.engine_running => Effect::RequestEngineExit,
+            Action::CloseSession => {
                 return self
                     .queue
-                    .push_back(Event::EngineDied("it does not run".into()));
+                    .push_back(Event::EngineDied("the engine is not running".into()));
             }
             Action::StopEngine => {
-                self.engine_is_gone();
+                self.clear_engine_state();
                 Effect::StopEngine
             }
-            Action::Seal => return self.seal(),
-            Action::Ask => {
-                Effect::Ask(self.machine.view().party(), self.machine.view().asks_late())
-            }
-            Action::StopAsking => Effect::StopAsking,
+            Action::Quiesce => return self.quiesce(),
+            Action::RequestPromotion => Effect::RequestPromotion(
+                self.machine.view().candidate(),
+                self.machine.view().is_request_late(),
+            ),
+            Action::CancelPromotionRequest => Effect::CancelPromotionRequest,
             Action::FencePeer => {
-                // A peer that agreed, or that has nothing, is no danger; fencing is for one that is silent.
-                self.fence = self.must_fence_before(step);
+                // Only an unresponsive peer needs fencing. A peer that has consented or has no data
+                // is not a danger.
+                self.fence_peer_first = self.must_fence_before(step);
                 return;
             }
             Action::PromoteEngine => return self.promote(),
             Action::CreateSet => return self.granted = Some((None, Vec::new())),
-            Action::Overrule => return self.overrule(step),
-            Action::RecordOutdated => Effect::Record(Change::Superseded),
+            Action::OverrideQuorum => return self.apply_override(step),
+            Action::RecordOutdated => Effect::Record(IdentityChange::Superseded),
             Action::AddAddresses => {
-                self.addressed = true;
-                Effect::AddAddresses(self.address_purpose())
+                self.wants_addresses = true;
+                Effect::AddAddresses(self.address_context())
             }
             Action::RemoveAddresses => {
-                self.addressed = false;
-                Effect::RemoveAddresses(self.address_purpose())
+                self.wants_addresses = false;
+                Effect::RemoveAddresses(self.address_context())
             }
             Action::StartApplication => return self.start_application(step),
             Action::StopApplication => {
-                self.stopping = Stopping::Asked;
-                let stays = self.machine.view().then_stop || step.to == Phase::StopApp;
-                Effect::StopApplication(
-                    self.on_the_way(step, if stays { State::Stop } else { State::Wait }),
-                )
+                self.stopping = StopProgress::Requested;
+                let stays_stopped = self.machine.view().stop_requested || step.to == Phase::StopApp;
+                Effect::StopApplication(self.transition_context(
+                    step,
+                    if stays_stopped {
+                        State::Stop
+                    } else {
+                        State::Wait
+                    },
+                ))
             }
             Action::KillApplication => return self.kill_application(step),
-            Action::StopAcknowledging | Action::AnswerErrors => Effect::FenceEngine,
-            // The facts say it, or the machine has done it.
+            Action::StopAcknowledging | Action::FailRequests => Effect::FenceEngine,
+            // These need no effect: they are conveyed by the advertised state, or the machine has
+            // already performed them.
             Action::Offer
             | Action::Refuse
-            | Action::Count
-            | Action::Rest
+            | Action::RecordFailure
+            | Action::Backoff
             | Action::ThenStop
-            | Action::After(_) => return,
+            | Action::StartTimer(_) => return,
         };
         self.effects.push(effect);
     }
 
-    fn engine_is_gone(&mut self) {
-        (self.engine, self.report) = (false, Report::default());
+    fn clear_engine_state(&mut self) {
+        (self.engine_running, self.report) = (false, EngineReport::default());
     }
 
-    fn seal(&mut self) {
-        if self.engine {
-            self.effects.push(Effect::Seal);
+    fn quiesce(&mut self) {
+        if self.engine_running {
+            self.effects.push(Effect::Quiesce);
             if !self.report.primary {
-                self.engine_is_gone();
+                self.clear_engine_state();
             }
         } else if self.machine.phase() != Phase::Asking {
-            self.queue.push_back(Event::Sealed);
+            self.queue.push_back(Event::Quiesced);
         }
     }
 
     fn promote(&mut self) {
-        let fence = std::mem::take(&mut self.fence);
+        let fence_peer_first = std::mem::take(&mut self.fence_peer_first);
         let Some((generation, superseded)) = self.granted.take() else {
             return self
                 .queue
-                .push_back(Event::EngineDied("nothing was granted".into()));
+                .push_back(Event::EngineDied("no promotion was granted".into()));
         };
         let accepted = std::mem::take(&mut self.accepted);
         let view = self.machine.view();
-        // What it lacks it lacks only where the former primary has not given the lead away in order.
-        let lacks = view.policy.lags && view.live && !view.handed;
-        let own = &self.stored.replica;
-        // After a power cut what was flushed is here, and nobody knows of the rest.
-        let unknown = view.policy.lags && own.role == Role::Primary && !own.whole && !accepted;
-        self.whole = (!unknown).then_some(!accepted && !lacks && own.whole);
-        (self.engine, self.report) = (true, Report::default());
+        // A lagging secondary can miss writes only if the old primary did not hand over cleanly.
+        let may_lack_writes = view.policy.is_async && view.was_in_sync && !view.was_handed_over;
+        let local = &self.stored.replica;
+        // After a power cut, the flushed writes are present, but the fate of the others is unknown.
+        let unknown = view.policy.is_async
+            && local.role == Role::Primary
+            && !local.has_all_acked_writes
+            && !accepted;
+        self.has_all_acked_writes =
+            (!unknown).then_some(!accepted && !may_lack_writes && local.has_all_acked_writes);
+        (self.engine_running, self.report) = (true, EngineReport::default());
         self.effects.push(Effect::Promote(Promotion {
             generation,
             superseded,
             accepted,
-            fence,
+            fence: fence_peer_first,
         }));
     }
 
-    /// The operator has decided: what is known of the peer's history is past.
-    fn overrule(&mut self, step: &Step) {
-        let own = &self.stored.replica;
-        let theirs = self
+    /// Applies the operator's decision: all generations known only to the peer are superseded.
+    fn apply_override(&mut self, step: &Step) {
+        let local = &self.stored.replica;
+        let peer_replica = self
             .machine
             .view()
             .peer
             .as_ref()
-            .map(|facts| &facts.party.replica);
-        let mut superseded: Vec<Generation> = theirs.map_or_else(Vec::new, |replica| {
+            .map(|facts| &facts.candidate.replica);
+        let mut superseded: Vec<Generation> = peer_replica.map_or_else(Vec::new, |replica| {
             [replica.attempts(), replica.lineage()].concat()
         });
-        superseded.retain(|generation| !own.knows(*generation));
-        // The word of a node that serves already is about its history only; promoting one is granted by it.
+        superseded.retain(|generation| !local.has_generation(*generation));
+        // On a node that is already primary, `--accept` only selects its history. On any other
+        // node, it also grants the promotion.
         if !matches!(step.to, Phase::Alone | Phase::Prim) {
             self.accepted = true;
-            self.granted = Some((own.intent, superseded));
+            self.granted = Some((local.intent, superseded));
             return;
         }
-        self.effects.extend(own.current.map(Effect::Overrule));
         self.effects
-            .push(Effect::Record(Change::Outlive(superseded)));
+            .extend(local.current.map(Effect::OverrideWitness));
+        self.effects
+            .push(Effect::Record(IdentityChange::SupersedeGenerations(
+                superseded,
+            )));
     }
 
-    fn on_the_way(&self, step: &Step, next: State) -> Purpose {
-        Purpose {
+    fn transition_context(&self, step: &Step, next: State) -> ScriptContext {
+        ScriptContext {
             state: step.state,
             next,
             action: self.action,
         }
     }
 
-    fn address_purpose(&self) -> Purpose {
+    fn address_context(&self) -> ScriptContext {
         let phase = self.machine.phase();
-        let next = if phase.leads() {
+        let next = if phase.is_primary() {
             State::Alone
         } else {
             State::Wait
         };
-        Purpose {
+        ScriptContext {
             state: phase.state(self.machine.view().in_sync),
             next,
             action: self.action,
@@ -555,65 +598,77 @@ impl Controller {
     }
 
     fn start_application(&mut self, step: &Step) {
-        // Addresses that were taken away for a while are needed again.
-        if !std::mem::replace(&mut self.addressed, true) {
+        // Restore the addresses if they were removed temporarily.
+        if !std::mem::replace(&mut self.wants_addresses, true) {
             self.effects
-                .push(Effect::AddAddresses(self.address_purpose()));
+                .push(Effect::AddAddresses(self.address_context()));
         }
-        self.stopping = Stopping::No;
+        self.stopping = StopProgress::Idle;
         let next = if self.machine.view().in_sync {
             State::Prim
         } else {
             State::Alone
         };
-        self.effects
-            .push(Effect::StartApplication(self.on_the_way(step, next)));
+        self.effects.push(Effect::StartApplication(
+            self.transition_context(step, next),
+        ));
     }
 
-    /// After a stop in vain: once with force. Where nothing was asked, or force did not help: at once.
+    /// Escalates the stop. After a failed normal stop, a forced stop is tried once. If no stop was
+    /// requested or the forced stop has failed, the application is killed immediately.
     fn kill_application(&mut self, step: &Step) {
-        // Nothing of this module has ever run here: who uses the directory is the very application that is to be protected, and
-        // its administrator is told to stop it.
+        // This module has never run here, so a process that uses the directory is the very
+        // application to be protected. It is not killed; the administrator is asked to stop it.
         if !self.stored.exists {
             return self.queue.push_back(Event::AppStopped);
         }
-        if self.stopping == Stopping::Asked {
-            self.stopping = Stopping::Forced(self.now);
-            self.effects
-                .push(Effect::ForceApplication(self.on_the_way(step, State::Wait)));
+        if self.stopping == StopProgress::Requested {
+            self.stopping = StopProgress::Forced(self.now);
+            self.effects.push(Effect::ForceStopApplication(
+                self.transition_context(step, State::Wait),
+            ));
         } else {
             self.kill_now();
         }
     }
 
     fn kill_now(&mut self) {
-        self.stopping = Stopping::No;
-        self.effects.push(Effect::KillApplication(self.purpose()));
+        self.stopping = StopProgress::Idle;
+        self.effects
+            .push(Effect::KillApplication(self.script_context()));
     }
 
-    /// A yes is on this node's disk, and the old session has ended, before it is said.
-    fn question(&mut self, question: &PeerQuestion) {
-        let mut party = self.machine.view().party();
+    /// Handles the peer's request to continue without this node. Before consent is sent, it is
+    /// durable on this node and the old session has ended.
+    fn handle_peer_request(&mut self, request: &ConsentRequest) {
+        let mut party = self.machine.view().candidate();
         party.replica = self
             .machine
             .view()
             .policy
-            .weigh(self.stored.replica.clone());
-        let answer = consent(&party, question, self.machine.view().policy.resolves());
-        match answer {
-            Answer::No(_) => self.effects.push(Effect::Answer(answer)),
-            // Also when it was said before: what this node has begun to ask for since is given up.
-            _ if self.stored.exists => self.effects.push(Effect::GiveWay(question.next, answer)),
+            .adjust_for_comparison(self.stored.replica.clone());
+        let response = decide_consent(
+            &party,
+            request,
+            self.machine.view().policy.resolves_split_brain(),
+        );
+        match response {
+            ConsentResponse::No(_) => self.effects.push(Effect::Respond(response)),
+            // Record a repeated consent too, because that withdraws any promotion request that this
+            // node has begun since.
+            _ if self.stored.exists => self
+                .effects
+                .push(Effect::RecordConsent(request.next, response)),
             _ => {
-                self.feed(Event::Consented);
-                self.effects.push(Effect::Answer(answer));
+                self.dispatch(Event::Consented);
+                self.effects.push(Effect::Respond(response));
             }
         }
     }
 }
 
-/// What scripts are told is going on.
-fn action_word(from: Phase, code: &str) -> &'static str {
+/// Returns the name of the action that is passed to scripts.
+fn script_action(from: Phase, code: &str) -> &'static str {
     match code {
         "swap" => "swap",
         "failback" => "failback",
@@ -634,9 +689,9 @@ mod tests {
     use crate::quorum::QuorumKind;
     use uuid::Uuid;
 
-    /// The command line once looked for it in the sentence.
+    /// Regression test: the command line used to extract the required value from the message text.
     #[test]
-    fn a_promotion_that_needs_a_word_names_it() {
+    fn refused_promotion_names_required_accept_value() {
         let machine = Machine::new(
             NodeId(0),
             "b",
@@ -645,7 +700,7 @@ mod tests {
         );
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 1);
         let mut replica = Replica::first(Uuid::from_u128(1));
-        replica.superseded();
+        replica.mark_superseded();
         controller.handle(
             Moment::ZERO,
             Input::Stored(Stored {
@@ -662,16 +717,16 @@ mod tests {
             controller.handle(Moment::ZERO, Input::Event(event));
         }
         let refused = controller
-            .refusal()
-            .expect("outdated data is not promoted without a word");
-        assert_eq!(refused.needs, Some(Accept::Outdated));
+            .take_refusal()
+            .expect("outdated data is not promoted without --accept");
+        assert_eq!(refused.required_accept, Some(Accept::Outdated));
     }
 
     const GENERATION: Generation = Uuid::from_u128(1);
 
     fn stored(session: u64) -> Input {
         let replica = Replica {
-            right: Right::Peer,
+            lease_holder: LeaseHolder::Peer,
             ..Replica::first(GENERATION)
         };
         Input::Stored(Stored {
@@ -681,7 +736,7 @@ mod tests {
         })
     }
 
-    fn in_sync(primary: bool) -> (Controller, Report) {
+    fn in_sync(primary: bool) -> (Controller, EngineReport) {
         let machine = Machine::new(
             NodeId(0),
             "b",
@@ -689,70 +744,76 @@ mod tests {
             Moment::ZERO,
         );
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 0);
-        let report = Report {
+        let report = EngineReport {
             primary,
             serving: primary,
             session: true,
             in_sync: true,
-            ..Report::default()
+            ..EngineReport::default()
         };
         controller.handle(Moment::ZERO, stored(1));
-        controller.handle(Moment::ZERO, Input::Found(report.clone(), primary));
+        controller.handle(Moment::ZERO, Input::FoundRunning(report.clone(), primary));
         (controller, report)
     }
 
-    /// The lease spoke of a session that was over, which the secondary ignored: the pair never could fail over.
+    /// Regression test: the lease referred to a session that had ended, so the secondary ignored it
+    /// and the pair could never fail over.
     #[test]
-    fn the_lease_follows_a_session_whose_beginning_nobody_saw() {
+    fn lease_follows_session_whose_start_was_missed() {
         let (mut controller, report) = in_sync(true);
         controller.handle(Moment::ZERO, stored(2));
         controller.handle(Moment::ZERO, Input::Engine(report));
         assert!(
             controller
                 .handle(Moment::ZERO, Input::Tick)
-                .contains(&Effect::Say((GENERATION, 2), LeaseMessage::Give(1)))
+                .contains(&Effect::SendLeaseMessage(
+                    (GENERATION, 2),
+                    LeaseMessage::Give(1)
+                ))
         );
     }
 
-    /// One write of the identity failed: the lease was dropped, the secondary could never take over, and status said that it could.
+    /// Regression test: after one failed write of the identity file, the lease was dropped. The
+    /// secondary could never take over, although the status showed that it could.
     #[test]
-    fn a_right_that_was_not_recorded_is_moved_again() {
+    fn unrecorded_lease_move_is_retried() {
         let (mut controller, _) = in_sync(true);
         let session = (GENERATION, 1);
         for input in [
             Input::Tick,
-            Input::Word(session, LeaseMessage::Given(1)),
-            Input::RightStays(session),
+            Input::LeaseMessage(session, LeaseMessage::Given(1)),
+            Input::LeaseMoveFailed(session),
         ] {
             controller.handle(Moment::ZERO, input);
         }
-        assert_eq!(controller.agreeing().armed(), Some(false));
+        assert_eq!(controller.lease().is_armed(), Some(false));
         assert!(
             controller
                 .handle(Profile::LAN.resend, Input::Tick)
-                .contains(&Effect::Say(session, LeaseMessage::Give(2)))
+                .contains(&Effect::SendLeaseMessage(session, LeaseMessage::Give(2)))
         );
     }
 
-    /// Each repetition cost a flush, during which more of them came.
+    /// Regression test: each repeated message cost a flush, during which more repetitions arrived.
     #[test]
-    fn a_word_that_is_repeated_is_recorded_once() {
+    fn repeated_lease_message_is_recorded_once() {
         let (mut controller, _) = in_sync(false);
         let session = (GENERATION, 1);
         let (give, given) = (
-            Input::Word(session, LeaseMessage::Give(1)),
-            vec![Effect::Say(session, LeaseMessage::Given(1))],
+            Input::LeaseMessage(session, LeaseMessage::Give(1)),
+            vec![Effect::SendLeaseMessage(session, LeaseMessage::Given(1))],
         );
-        let records = [Effect::MoveRight(Right::Peer, session, given.clone())];
+        let records = [Effect::MoveLease(LeaseHolder::Peer, session, given.clone())];
         assert_eq!(controller.handle(Moment::ZERO, give.clone()), records);
         assert_eq!(controller.handle(Moment::ZERO, give.clone()), given);
-        controller.handle(Moment::ZERO, Input::RightStays(session));
+        controller.handle(Moment::ZERO, Input::LeaseMoveFailed(session));
         assert_eq!(controller.handle(Moment::ZERO, give), records);
     }
 
-    /// Scripts were told `restart` at the first start and after a takeover.
+    /// Regression test: scripts received the action `restart` at the first start and after a
+    /// takeover.
     #[test]
-    fn who_takes_the_lead_starts_the_application() {
+    fn promotion_starts_application_with_start_action() {
         let machine = Machine::new(
             NodeId(0),
             "b",
@@ -760,14 +821,14 @@ mod tests {
             Moment::ZERO,
         );
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 0);
-        let report = Report {
+        let report = EngineReport {
             primary: true,
-            ..Report::default()
+            ..EngineReport::default()
         };
-        controller.handle(Moment::ZERO, Input::Found(report.clone(), false));
+        controller.handle(Moment::ZERO, Input::FoundRunning(report.clone(), false));
         let effects = controller.handle(
             Moment::ZERO,
-            Input::Engine(Report {
+            Input::Engine(EngineReport {
                 serving: true,
                 ..report
             }),
@@ -775,7 +836,7 @@ mod tests {
         assert!(
             effects.iter().any(|effect| matches!(
                 effect,
-                Effect::StartApplication(Purpose {
+                Effect::StartApplication(ScriptContext {
                     action: "start",
                     ..
                 })

@@ -1,175 +1,182 @@
-//! What reaches a module's thread, from wherever it comes, and what it shows of the module. Types only: everybody may send and read.
+//! The messages that a module's thread receives, and the status that it publishes. This module
+//! contains only types, so any part of the daemon may depend on it.
 
 pub use crate::controller::Refusal;
 
-use crate::api::status::{CanFailOver, CheckStatus, Standing};
-use crate::engine::News;
-use crate::failover::{Command, Facts, Readiness};
+use crate::api::status::{CanFailOver, CheckStatus, ModuleState};
+use crate::engine::ProcessEvent;
+use crate::failover::{AdvertisedState, Command, Readiness};
 use crate::heartbeat::Presence;
 use crate::module::application::AppEvent;
-use crate::module::checks::{self, CheckEvent, CheckLines, Checks};
+use crate::module::checks::{self, CheckEvent, Checks, DriftValues};
 use crate::quorum::lease::{self, LeaseMessage};
-use crate::quorum::{Answer, PeerQuestion, witness};
+use crate::quorum::{ConsentRequest, ConsentResponse, witness};
 use crate::replica::Generation;
 use crate::{NodeId, arbiter};
 use crossbeam::channel::Sender;
-use fsrepl::node::api::{Directory, KeptTree, PutBack, Resync};
+use fsrepl::node::api::{ConflictCopyInfo, Directory, RestoreResponse, Resync};
 use fsrepl::report::Failure;
 use serde::{Deserialize, Serialize};
 use std::ops::{Deref, DerefMut};
 use std::time::{Instant, SystemTime};
 
-/// What the quorum answered.
+/// A response from the quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum QuorumNews {
-    Known(witness::Reply),
-    /// The tiebreaker.
+pub enum QuorumResponse {
+    Witness(witness::Reply),
+    /// The tiebreaker responded to a ping.
     Pong,
 }
 
-impl From<QuorumNews> for lease::LeaseEvent {
-    fn from(answer: QuorumNews) -> lease::LeaseEvent {
-        match answer {
-            QuorumNews::Known(reply) => lease::LeaseEvent::Witness(reply),
-            QuorumNews::Pong => lease::LeaseEvent::Pong,
+impl From<QuorumResponse> for lease::LeaseEvent {
+    fn from(response: QuorumResponse) -> lease::LeaseEvent {
+        match response {
+            QuorumResponse::Witness(reply) => lease::LeaseEvent::Witness(reply),
+            QuorumResponse::Pong => lease::LeaseEvent::Pong,
         }
     }
 }
 
-/// What a script that moves a virtual address is asked for.
+/// The operation requested from a script that moves a virtual address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressOrder {
-    /// The address leads to this node.
-    Take,
-    /// This node gives it up; the other one may have taken it already.
-    Give,
+pub enum AddressOperation {
+    /// Route the address to this node.
+    Add,
+    /// Release the address. The peer may already have taken it.
+    Remove,
 }
 
-impl AddressOrder {
-    /// As the script is told.
-    pub fn word(self) -> &'static str {
+impl AddressOperation {
+    /// Returns the argument that is passed to the script.
+    pub fn as_str(self) -> &'static str {
         match self {
-            AddressOrder::Take => "add",
-            AddressOrder::Give => "remove",
+            AddressOperation::Add => "add",
+            AddressOperation::Remove => "remove",
         }
     }
 }
 
-/// One thing that happened.
-pub enum Mail {
-    /// The engine of this number.
-    Engine(u64, News),
-    /// The peer says of itself.
-    Peer(Box<Facts>),
-    /// Whether it is heard.
+/// A message for a module's thread.
+pub enum ModuleMessage {
+    /// An event from the engine group with the given ID.
+    Engine(u64, ProcessEvent),
+    /// The state that the peer advertises.
+    Peer(Box<AdvertisedState>),
+    /// The reachability of the peer.
     Presence(Presence),
-    /// It has been heard for long.
+    /// Whether the peer has been reachable for long enough to be relied on.
     Steady(bool),
-    /// The application.
+    /// An event from the application.
     App(AppEvent),
     Check(CheckEvent),
-    /// The question of this number was answered.
-    Asked(u64, arbiter::Outcome),
-    /// The peer wants to go on without this node. None: it cannot be answered now.
-    Question(Box<PeerQuestion>, Sender<Option<Answer>>),
-    /// About where the right to go on is, in a session of a generation.
-    Word(Generation, u64, LeaseMessage),
-    /// What the quorum says, and when it was asked.
-    Quorum(QuorumNews, Instant),
-    /// The operator; what follows, in words.
+    /// The decision on the promotion request with the given ID.
+    PromotionDecided(u64, arbiter::ArbiterDecision),
+    /// The peer requests consent to continue without this node. A response of `None` means that no
+    /// decision is possible now.
+    PeerRequest(Box<ConsentRequest>, Sender<Option<ConsentResponse>>),
+    /// A failover lease message for the given generation and session.
+    Lease(Generation, u64, LeaseMessage),
+    /// A response from the quorum, and the time at which the request was sent.
+    Quorum(QuorumResponse, Instant),
+    /// An operator command. The response describes its effect.
     Command(Command, Sender<Result<String, Refusal>>),
-    /// What would follow, in words and by its reason's code.
-    Try(Command, Sender<Result<(String, &'static str), Refusal>>),
-    /// The machine goes down: the same, but what the operator wants for good stays.
-    Passing(Command, Sender<Result<String, Refusal>>),
-    /// The state from before an unfinished resync is to be put back, or, with true, only whether it could be.
-    PutBack(bool, Sender<Result<PutBack, Failure>>),
-    /// The directory is covered while nothing runs on it, or open to edit.
+    /// A dry run of a command. The response describes the effect and gives its reason code.
+    DryRun(Command, Sender<Result<(String, &'static str), Refusal>>),
+    /// A command for a system shutdown. Unlike `Command`, it does not change the persistent desired
+    /// state.
+    TransientCommand(Command, Sender<Result<String, Refusal>>),
+    /// Restore the pre-resync snapshot. If the flag is true, only check that this is possible.
+    RestoreSnapshot(bool, Sender<Result<RestoreResponse, Failure>>),
+    /// Enable or disable the read-only guard that protects the directory while the module is not
+    /// running.
     Guard(bool),
-    /// Its folder has changed and no setting has: only the digest is another one.
-    Files(std::sync::Arc<crate::config::Module>),
-    /// A datagram of a farm's server on that node.
-    FarmBeat(NodeId, Vec<u8>),
-    /// A farm's server takes no new clients, or does again.
+    /// The module's configuration directory has changed without any setting changing, so only the
+    /// digest differs.
+    ConfigFilesChanged(std::sync::Arc<crate::config::Module>),
+    /// A farm heartbeat from the given node.
+    FarmHeartbeat(NodeId, Vec<u8>),
+    /// Drain (true) or undrain (false) this server of a farm.
     Drain(bool),
-    /// The operator switches checks on or off.
+    /// Enable or disable the checks.
     Checks(bool),
-    /// A virtual address is gone for good.
+    /// A virtual address was lost and will not be restored.
     AddressLost(String),
-    /// A script did not move a virtual address, and why.
-    AddressScript(AddressOrder, String),
-    /// Modules that this one depends on serve here, or the first that does not.
-    Depends(Option<String>),
-    /// Another server was put in this one's place, in the operator's words: nothing may be served here.
+    /// A script failed to move a virtual address, for the given reason.
+    AddressScriptFailed(AddressOperation, String),
+    /// The first dependency that is not serving on this node, or `None` if all are.
+    MissingDependency(Option<String>),
+    /// Another server has replaced this one, so nothing may be served here. Contains the message
+    /// for the operator.
     Replaced(String),
-    /// The other node has another server, with an empty disk.
+    /// The peer's server was replaced by one with an empty disk.
     PeerReplaced(Sender<Result<(), Failure>>),
-    /// What both nodes must have alike, as it is here.
-    Alike(CheckLines),
-    /// The daemon ends; what runs stays.
-    End,
+    /// This node's current values for the drift check.
+    Drift(DriftValues),
+    /// The daemon is stopping. Engines and applications keep running.
+    Shutdown,
 }
 
-/// One module on one node, as the other nodes are told.
+/// The status of one module on one node, as sent to the other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Snapshot {
-    /// What it is; read through this struct.
+pub struct ModuleSnapshot {
+    /// The state of the module. Its fields are accessible through `Deref`.
     #[serde(flatten)]
-    pub here: Standing,
-    /// `mirror`, `farm`, `service`.
+    pub here: ModuleState,
+    /// The kind of module: `mirror`, `farm` or `service`.
     pub kind: String,
-    /// It serves, and is ready: the health answer.
+    /// True if the module is serving and ready. It determines the result of the health URL.
     pub serves: bool,
     pub resync: Option<Resync>,
-    /// How each directory is, where there are several.
+    /// The state of each directory, if there are several.
     pub directories: Vec<Directory>,
-    /// The newest trees that gave way and are kept here.
-    pub kept: Vec<KeptTree>,
+    /// The newest conflict copies on this node.
+    pub kept: Vec<ConflictCopyInfo>,
     pub can_fail_over: CanFailOver,
-    /// Addresses that are on here.
+    /// True if this node should hold the virtual addresses.
     pub addressed: bool,
-    /// Automatic failover.
+    /// True if automatic failover is enabled.
     pub failover_on: bool,
-    /// Checks run.
+    /// True if the checks are enabled.
     pub checks_on: bool,
     pub checks: Vec<CheckStatus>,
-    /// What both nodes must have alike, as it is here.
-    pub alike: CheckLines,
-    /// Digest of the configuration that this node runs, or would run, the module with.
+    /// This node's values for the drift check, which must be equal on both nodes.
+    #[serde(rename = "alike")]
+    pub drift_values: DriftValues,
+    /// The digest of the configuration with which this node runs, or would run, the module.
     pub config: String,
 }
 
-impl Deref for Snapshot {
-    type Target = Standing;
+impl Deref for ModuleSnapshot {
+    type Target = ModuleState;
 
-    fn deref(&self) -> &Standing {
+    fn deref(&self) -> &ModuleState {
         &self.here
     }
 }
 
-impl DerefMut for Snapshot {
-    fn deref_mut(&mut self) -> &mut Standing {
+impl DerefMut for ModuleSnapshot {
+    fn deref_mut(&mut self) -> &mut ModuleState {
         &mut self.here
     }
 }
 
-/// RFC 3339 with fractions.
+/// Formats a time as RFC 3339 with milliseconds.
 pub fn rfc3339(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
-impl Snapshot {
-    /// Of a module without a replica.
-    pub fn plain(
+impl ModuleSnapshot {
+    /// Creates the status of a module that has no replica.
+    pub fn without_replica(
         kind: &str,
         state: &str,
         readiness: Readiness,
         reason: &str,
         code: &str,
-    ) -> Snapshot {
-        Snapshot {
-            here: Standing {
+    ) -> ModuleSnapshot {
+        ModuleSnapshot {
+            here: ModuleState {
                 state: state.into(),
                 readiness,
                 reason: reason.into(),
@@ -177,34 +184,34 @@ impl Snapshot {
                 since: Some(String::new()),
                 data: Some(String::new()),
                 phase: state.into(),
-                ..Standing::default()
+                ..ModuleState::default()
             },
             kind: kind.into(),
             serves: state == "UP" && readiness == Readiness::Ready,
             can_fail_over: CanFailOver::no("there is no secondary", "not_a_mirror"),
             checks_on: true,
-            ..Snapshot::default()
+            ..ModuleSnapshot::default()
         }
     }
 }
 
-/// For `status`.
-pub fn checks_shown(checks: &Checks) -> Vec<CheckStatus> {
-    let one = |check: &checks::Status| CheckStatus {
+/// Returns the results of the checks for `status`.
+pub fn check_statuses(checks: &Checks) -> Vec<CheckStatus> {
+    let to_status = |check: &checks::CheckStatus| CheckStatus {
         name: check.name.clone(),
         ok: check.ok,
         since: Some(rfc3339(check.since)),
         output: Some(check.output.clone()),
         node: None,
     };
-    checks.status().iter().map(one).collect()
+    checks.status().iter().map(to_status).collect()
 }
 
-/// What a peer is told of a module.
+/// The information about a module that is sent to a peer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Shown {
-    /// For decisions; none for modules that need none.
-    pub facts: Option<Facts>,
-    /// For people.
-    pub snapshot: Snapshot,
+pub struct PeerStatus {
+    /// The input for failover decisions, or `None` for modules that do not fail over.
+    pub facts: Option<AdvertisedState>,
+    /// The status for display.
+    pub snapshot: ModuleSnapshot,
 }

@@ -1,15 +1,20 @@
-//! The daemon: one for each node. It decides who leads, starts engines and applications, and talks to the other nodes.
-//! Engines and applications live on when it ends, and are found again.
+//! The daemon, one per node. It decides which node is primary, starts engines and applications, and
+//! communicates with the other nodes. Engines and applications keep running when it exits, and the
+//! next daemon reattaches to them.
 //!
-//! ```text
-//! mod.rs            start to end
-//! rpc.rs            what comes in from other nodes       outbox.rs        what goes out to them
-//! operator/  http/  what people and programs ask for     status_store.rs  what is known, wanted, shown
-//! registry.rs       modules: loaded, started, ended      mailbox.rs       what reaches a module's thread
-//! mirror/           one thread for each mirror           standalone/      one for each service and farm
-//! parts.rs          a module's application and checks    node.rs          what all parts share
-//! quorum_poller.rs  the quorum while all is well         replaced.rs      another server has this one's name
-//! ```
+//! This file contains startup and shutdown. The submodules are:
+//!
+//! - `rpc` and `outbox`: messages from and to other nodes
+//! - `operator` and `http`: requests from the command line and over HTTP
+//! - `status_store`: observed, desired and advertised state
+//! - `registry`: loading, starting and stopping modules
+//! - `mailbox`: messages for a module's thread
+//! - `mirror`: one thread for each mirror module
+//! - `standalone`: one thread for each service and farm
+//! - `parts`: a module's application and checks
+//! - `node`: the state that all parts share
+//! - `quorum_poller`: monitoring of the quorum during normal operation
+//! - `replaced`: handling of a server that has been replaced by another of the same name
 
 pub mod http;
 mod mailbox;
@@ -25,21 +30,21 @@ mod rpc;
 mod standalone;
 pub mod status_store;
 
-pub use mailbox::{Shown, Snapshot};
-pub use node::{Handle, Node};
+pub use mailbox::{ModuleSnapshot, PeerStatus};
+pub use node::{ModuleHandle, Node};
 
 use crate::NodeId;
-use crate::arbiter::{Decider, QuorumClient};
+use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::config::{self, Cluster, Problem};
-use crate::engine::Home;
+use crate::engine::EnginePaths;
 use crate::module::output::OutputLine;
-use crate::net::beats::{self, Beats, Origin};
-use crate::net::{Client, Identity, Keys, Serials, Server};
+use crate::net::heartbeats::{self, HeartbeatService, Origin};
+use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
 use crate::notify::Notifier;
 use crossbeam::channel::bounded;
-use fsrepl::node::control::Control;
+use fsrepl::node::control::ControlServer;
 use fsrepl::report::{Failure, FailureKind};
-use outbox::{Heading, Outboxes};
+use outbox::{NodeInfo, Outboxes};
 use quorum_poller::QuorumPoller;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -49,119 +54,124 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use vip::manager::Manager;
 
-/// What a daemon is started with.
+/// The startup options of the daemon.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `cluster.toml` and modules.
+    /// The directory that contains `cluster.toml` and the modules.
     pub config: PathBuf,
-    /// Survives reboots.
+    /// The state directory, which survives reboots.
     pub state: PathBuf,
-    /// Does not.
+    /// The run directory, which does not survive reboots.
     pub run: PathBuf,
-    /// This node's name; none: found by its addresses.
+    /// The name of this node. If `None`, it is determined from the local addresses.
     pub node: Option<String>,
-    /// The program that engines are started from.
+    /// The executable from which engines are started.
     pub program: PathBuf,
     pub version: String,
 }
 
-/// Name of the daemon's control socket, in a directory of its own: modules may have any name.
+/// The name of the daemon's control socket. It is in a separate directory, because a module may
+/// have any name.
 pub const SOCKET: &str = "daemon";
-/// Events of heartbeats that wait.
-const EVENTS: usize = 4096;
+/// The capacity of the queue of heartbeat events.
+const EVENT_QUEUE_LEN: usize = 4096;
 
-/// Where the daemon's own socket is.
+/// Returns the directory that contains the daemon's control socket.
 pub fn socket_directory(run: &Path) -> PathBuf {
     run.join("node")
 }
 
-fn failed(what: &str, why: impl std::fmt::Display, cure: &str) -> Failure {
-    Failure::new(FailureKind::Failed, what, why.to_string(), cure)
+fn failed(operation: &str, cause: impl std::fmt::Display, hint: &str) -> Failure {
+    Failure::new(FailureKind::Failed, operation, cause.to_string(), hint)
 }
 
-fn cannot_start(why: impl std::fmt::Display) -> Failure {
+fn startup_failure(cause: impl std::fmt::Display) -> Failure {
     failed(
         "cannot start the daemon",
-        why,
-        "see the log for what happened before",
+        cause,
+        "see the log for earlier errors",
     )
 }
 
-/// Runs until it is told to end; what is to follow. `ready` is called when commands are answered.
+/// Runs the daemon until it receives a signal, and returns what the process must do next. `ready`
+/// is called once commands are accepted.
 ///
 /// # Errors
-/// The configuration, keys or certificate cannot be used, its folders or ports cannot be had, or another daemon runs.
+/// The configuration, keys or certificate are unusable, a directory or port is unavailable, or
+/// another daemon is running.
 pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure> {
-    let cluster = load(&options.config)?;
-    let me = own_node(&cluster, options.node.as_deref())?;
-    // Before anything runs: a certificate that cannot be used is no reason to start half of a daemon.
-    let protected = http::Protected::of(&cluster.http)?;
-    // Whatever the caller's is: where root writes nobody else may, and applications get the one that systemd would give them.
+    let cluster = load_config(&options.config)?;
+    let local_id = find_local_node(&cluster, options.node.as_deref())?;
+    // Load the certificate first, so that an unusable one does not leave the daemon half started.
+    let http_security = http::TlsEndpoint::from_config(&cluster.http)?;
+    // Override the caller's umask, so that files created by root are not writable by others and
+    // applications get the same umask as under systemd.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     for directory in [
         &options.state,
         &options.run,
         &socket_directory(&options.run),
     ] {
-        std::fs::create_dir_all(directory).map_err(cannot_start)?;
+        std::fs::create_dir_all(directory).map_err(startup_failure)?;
     }
-    let stop = Stop::listen().map_err(cannot_start)?;
-    let keys: Keys = crate::engine::ring(&cluster.key_file)?.into();
-    let node = build(options, cluster, me, keys.clone())?;
-    // Taken first: a second daemon must not touch anything.
-    let answering = node.clone();
-    let control = Control::start(&socket_directory(&options.run), SOCKET, move |request| {
-        operator::answer(&answering, request)
+    let stop = SignalHandler::listen().map_err(startup_failure)?;
+    let keys: SharedKeys = crate::engine::load_key_ring(&cluster.key_file)?.into();
+    let node = build_node(options, cluster, local_id, keys.clone())?;
+    // Bind the control socket first, so that a second daemon fails before it changes anything.
+    let handler_node = node.clone();
+    let control = ControlServer::start(&socket_directory(&options.run), SOCKET, move |request| {
+        operator::dispatch(&handler_node, request)
     })?;
-    let server = serve(&node)?;
-    let (sender, happened) = bounded(EVENTS);
+    let server = start_server(&node)?;
+    let (sender, heartbeat_events) = bounded(EVENT_QUEUE_LEN);
     let origin = Origin {
-        me,
-        epoch: beats::next_epoch(&options.state).map_err(cannot_start)?,
-        boot: beats::boot_id().map_err(cannot_start)?,
+        me: local_id,
+        epoch: heartbeats::next_epoch(&options.state).map_err(startup_failure)?,
+        boot: heartbeats::boot_id().map_err(startup_failure)?,
     };
-    let beating = Beats::start(&node.cluster, origin, (keys, node.serials.clone()), sender)
-        .map_err(cannot_start)?;
-    let _ = node.beats.set(beating);
+    let heartbeat_service =
+        HeartbeatService::start(&node.cluster, origin, (keys, node.serials.clone()), sender)
+            .map_err(startup_failure)?;
+    let _ = node.heartbeats.set(heartbeat_service);
     registry::start_all(&node);
     node.set_loaded();
-    rpc::carry(&node, happened).map_err(cannot_start)?;
-    operator::status::tell_news(&node).map_err(cannot_start)?;
-    let http = http::start(&node, protected).map_err(cannot_start)?;
+    rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(startup_failure)?;
+    operator::status::spawn_notifier(&node).map_err(startup_failure)?;
+    let http = http::start(&node, http_security).map_err(startup_failure)?;
     tracing::info!(
         node = node.name(),
         cluster = node.cluster.name,
         version = options.version,
-        "the daemon runs"
+        "daemon started"
     );
     ready();
-    let then = stop.wait();
-    tracing::info!("the daemon ends; engines and applications stay");
+    let after_exit = stop.wait();
+    tracing::info!("daemon stopping; engines and applications keep running");
     drop((control, server, http));
-    registry::end_all(&node);
-    Ok(then)
+    registry::stop_threads(&node);
+    Ok(after_exit)
 }
 
-fn load(directory: &Path) -> Result<Cluster, Failure> {
+fn load_config(directory: &Path) -> Result<Cluster, Failure> {
     config::load_cluster(directory).map_err(|problems| {
-        let cure = "correct it; `understudy config check` shows everything";
+        let hint = "correct the configuration; `understudy config check` lists all problems";
         Failure::new(
             FailureKind::Usage,
             "cannot use the configuration",
-            Problem::first(&problems),
-            cure,
+            Problem::summarize(&problems),
+            hint,
         )
     })
 }
 
-/// Which node this is: by name, or by the addresses of this machine.
-fn own_node(cluster: &Cluster, name: Option<&str>) -> Result<NodeId, Failure> {
-    let usage = |why: String, cure: &str| {
+/// Determines the local node, by name or from the addresses of this machine.
+fn find_local_node(cluster: &Cluster, name: Option<&str>) -> Result<NodeId, Failure> {
+    let usage = |cause: String, hint: &str| {
         Failure::new(
             FailureKind::Usage,
-            "cannot tell which node this is",
-            why,
-            cure,
+            "cannot determine the local node",
+            cause,
+            hint,
         )
     };
     if let Some(name) = name {
@@ -169,86 +179,91 @@ fn own_node(cluster: &Cluster, name: Option<&str>) -> Result<NodeId, Failure> {
         return found.ok_or_else(|| {
             usage(
                 format!("cluster.toml has no node {name}"),
-                "name one of its nodes with --node",
+                "select one of its nodes with --node",
             )
         });
     }
-    let here = config::check::nodes_here(cluster);
-    match here.as_slice() {
-        [one] => Ok(one.id),
+    let local_nodes = config::check::local_nodes(cluster);
+    match local_nodes.as_slice() {
+        [only] => Ok(only.id),
         [] => Err(usage(
-            "no address of any node in cluster.toml is on this machine".into(),
-            "correct the addresses, or name it with --node",
+            "this machine has none of the node addresses in cluster.toml".into(),
+            "correct the addresses, or select the node with --node",
         )),
         _ => Err(usage(
-            "addresses of several nodes are on this machine".into(),
-            "name it with --node",
+            "this machine has addresses of several nodes".into(),
+            "select the node with --node",
         )),
     }
 }
 
-fn build(
+fn build_node(
     options: &Options,
     cluster: Cluster,
-    me: NodeId,
-    keys: Keys,
+    local_id: NodeId,
+    keys: SharedKeys,
 ) -> Result<Arc<Node>, Failure> {
-    let home = Home {
+    let paths = EnginePaths {
         program: options.program.clone(),
         state: options.state.clone(),
         run: options.run.clone(),
     };
-    let quorum = QuorumClient::of(
-        cluster.quorum.as_ref().unwrap_or(&config::Quorum::Nobody),
+    let quorum = QuorumClient::from_config(
+        cluster.quorum.as_ref().unwrap_or(&config::Quorum::Disabled),
         &cluster.name,
         &options.state,
     )
-    .map_err(|why| {
+    .map_err(|cause| {
         failed(
-            "cannot use the witness' key",
-            why,
+            "cannot use the witness key",
+            cause,
             "see [quorum] in cluster.toml",
         )
     })?;
-    let decider = Decider::of(&quorum);
-    if let Some(witness) = decider.witness() {
-        witness.remember().map_err(cannot_start)?;
+    let quorum_handle = QuorumHandle::new(&quorum);
+    if let Some(witness) = quorum_handle.witness() {
+        witness
+            .enable_rollback_detection()
+            .map_err(startup_failure)?;
     }
-    let watch = QuorumPoller::start(decider.clone(), cluster.profile).map_err(cannot_start)?;
-    let status_store = Arc::new(StatusStore::new(&options.state).map_err(cannot_start)?);
-    let serials = Serials::of(&cluster);
-    let replaced =
-        replaced::ReplacedNotice::load(&options.state, &cluster, me).map_err(cannot_start)?;
-    let clients = clients(&cluster, me, &keys, &serials);
+    let quorum_poller =
+        QuorumPoller::start(quorum_handle.clone(), cluster.profile).map_err(startup_failure)?;
+    let status_store = Arc::new(StatusStore::new(&options.state).map_err(startup_failure)?);
+    let serials = Serials::from_config(&cluster);
+    let replaced = replaced::ReplacedNotice::load(&options.state, &cluster, local_id)
+        .map_err(startup_failure)?;
+    let clients = build_clients(&cluster, local_id, &keys, &serials);
     let record = options.run.join("addresses.json");
-    let kept = registry::led_here(&home);
-    for removed in Manager::clean_stale_but(&record, &kept).map_err(cannot_start)? {
-        tracing::warn!(address = %removed.ip, interface = removed.interface, "a virtual address that a dead daemon left was removed");
+    let primary_modules = registry::local_primaries(&paths);
+    for removed in
+        Manager::clean_stale_except(&record, &primary_modules).map_err(startup_failure)?
+    {
+        tracing::warn!(address = %removed.ip, interface = removed.interface, "removed a virtual address left by a crashed daemon");
     }
-    let lost: Arc<std::sync::OnceLock<std::sync::Weak<Node>>> = Arc::default();
-    let telling = lost.clone();
+    let node_slot: Arc<std::sync::OnceLock<std::sync::Weak<Node>>> = Arc::default();
+    let callback_slot = node_slot.clone();
     let addresses = Manager::new(&record, move |event| {
-        if let Some(node) = telling.get().and_then(std::sync::Weak::upgrade) {
-            registry::address_event(&node, &event);
+        if let Some(node) = callback_slot.get().and_then(std::sync::Weak::upgrade) {
+            registry::handle_address_event(&node, &event);
         }
     })
-    .map_err(cannot_start)?;
+    .map_err(startup_failure)?;
     let digest = Arc::new(parking_lot::RwLock::new(cluster.digest.clone()));
-    let heading = Heading {
+    let heading = NodeInfo {
         version: options.version.clone(),
         config_digest: digest.clone(),
     };
     let digests = registry::digests(&options.config);
     let outboxes =
-        Outboxes::start(&clients, &status_store, &heading, &digests).map_err(cannot_start)?;
+        Outboxes::start(&clients, &status_store, &heading, &digests).map_err(startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
-    notify.configure(&cluster.notify).map_err(cannot_start)?;
-    let boot = fsrepl::node::offline::boot_now();
+    notify.configure(&cluster.notify).map_err(startup_failure)?;
+    let boot = fsrepl::node::offline::current_boot_id();
     let node = Node::new(
         (cluster, digest),
         options.config.clone(),
-        me,
-        home,
+        local_id,
+        paths,
         boot,
         (keys, serials, replaced),
         clients,
@@ -256,24 +271,25 @@ fn build(
         outboxes,
         status_store,
         notify,
-        (quorum, decider, watch),
+        (quorum, quorum_handle, quorum_poller),
         options.version.clone(),
     );
     let node = Arc::new(node);
     node.console.load(&node.config);
-    let _ = lost.set(Arc::downgrade(&node));
+    let _ = node_slot.set(Arc::downgrade(&node));
     Ok(node)
 }
 
-fn clients(
+fn build_clients(
     cluster: &Cluster,
-    me: NodeId,
-    keys: &Keys,
+    local_id: NodeId,
+    keys: &SharedKeys,
     serials: &Serials,
 ) -> BTreeMap<NodeId, Arc<Client>> {
     let port = cluster.ports.control;
-    let identity = Identity::node(&cluster.name, me, cluster.name_of(me)).serial(serials.get(me));
-    let others = cluster.nodes.iter().filter(|node| node.id != me);
+    let identity = NodeIdentity::node(&cluster.name, local_id, cluster.name_of(local_id))
+        .with_serial(serials.get(local_id));
+    let others = cluster.nodes.iter().filter(|node| node.id != local_id);
     let client = |node: &config::NodeConfig| {
         let addresses = node
             .networks
@@ -282,7 +298,7 @@ fn clients(
             .collect();
         (
             node.id,
-            Arc::new(Client::among(
+            Arc::new(Client::with_serials(
                 identity.clone(),
                 Some(node.id),
                 addresses,
@@ -294,59 +310,62 @@ fn clients(
     others.map(client).collect()
 }
 
-fn serve(node: &Arc<Node>) -> Result<Server, Failure> {
-    let own = &node.cluster.nodes[usize::from(node.me.0)];
-    let (answering, handing) = (node.clone(), node.home.run.clone());
+fn start_server(node: &Arc<Node>) -> Result<Server, Failure> {
+    let local_node = &node.cluster.nodes[usize::from(node.local_id.0)];
+    let (handler_node, run_dir) = (node.clone(), node.paths.run.clone());
     let replication = Arc::new(move |module: &str, stream| {
-        // Refused by closing it: the primary tries again.
-        if let Err(why) = fsrepl::node::handed::hand(&handing, module, &stream) {
-            tracing::debug!(module, %why, "no engine takes the connection");
+        // Dropping the stream refuses the connection, and the primary retries.
+        if let Err(cause) = fsrepl::node::handoff::send_connection(&run_dir, module, &stream) {
+            tracing::debug!(module, %cause, "no engine accepted the replication connection");
         }
     });
-    let handler =
-        Arc::new(move |caller: &_, bytes: Vec<u8>| rpc::answer(&answering, caller, &bytes));
+    let handler = Arc::new(move |caller: &_, bytes: Vec<u8>| {
+        rpc::handle_request(&handler_node, caller, &bytes)
+    });
     let others = node
         .cluster
         .nodes
         .iter()
-        .filter(|other| other.id != node.me);
-    let friends: Vec<_> = others
+        .filter(|other| other.id != node.local_id);
+    let peer_ips: Vec<_> = others
         .flat_map(|other| &other.networks)
         .map(|network| network.advertise)
         .collect();
     Server::start(
-        &own.binds(node.cluster.ports.control),
-        &friends,
+        &local_node.bind_addresses(node.cluster.ports.control),
+        &peer_ips,
         node.identity(),
         (node.keys.clone(), node.serials.clone()),
         handler,
         replication,
     )
-    .map_err(cannot_start)
+    .map_err(startup_failure)
 }
 
-/// What is to follow its end.
+/// The action that the process takes after the daemon has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterExit {
-    Nothing,
-    /// It begins anew, as the same process, with the configuration of then: a node has joined, or what no running daemon can change.
-    Anew,
+    Exit,
+    /// Restart in the same process with the current configuration, because a node has joined or a
+    /// setting has changed that cannot be reloaded.
+    Restart,
 }
 
-/// From its making on, SIGTERM and SIGINT end the daemon in order, and SIGHUP lets it begin anew.
-pub struct Stop(Signals);
+/// The daemon's signal handler. While it exists, SIGTERM and SIGINT shut the daemon down cleanly,
+/// and SIGHUP restarts it.
+pub struct SignalHandler(Signals);
 
-impl Stop {
-    /// Begins to listen.
-    pub fn listen() -> std::io::Result<Stop> {
-        Signals::new([SIGTERM, SIGINT, SIGHUP]).map(Stop)
+impl SignalHandler {
+    /// Installs the signal handlers.
+    pub fn listen() -> std::io::Result<SignalHandler> {
+        Signals::new([SIGTERM, SIGINT, SIGHUP]).map(SignalHandler)
     }
 
     pub fn wait(mut self) -> AfterExit {
         if self.0.forever().next() == Some(SIGHUP) {
-            AfterExit::Anew
+            AfterExit::Restart
         } else {
-            AfterExit::Nothing
+            AfterExit::Exit
         }
     }
 }

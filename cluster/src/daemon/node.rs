@@ -1,20 +1,20 @@
-//! What all parts of a daemon share.
+//! The state that all parts of a daemon share.
 
-use super::mailbox::{Mail, Snapshot};
+use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::outbox::Outboxes;
 use super::quorum_poller::QuorumPoller;
 use super::replaced::ReplacedNotice;
 use super::status_store::StatusStore;
 use crate::api::status::{FarmOnNode, Warning};
-use crate::arbiter::{ClusterArbiter, Decider, QuorumClient, Settings};
+use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient, QuorumHandle};
 use crate::config::{self, Cluster, Module, ModuleKind, Network};
-use crate::engine::Home;
-use crate::failover::Facts;
+use crate::engine::EnginePaths;
+use crate::failover::AdvertisedState;
 use crate::heartbeat::Presence;
-use crate::login::Door;
-use crate::module::events::{Kind, LogEvent};
-use crate::net::beats::Beats;
-use crate::net::{Client, Identity, Keys, Serials};
+use crate::login::ConsoleAccess;
+use crate::module::events::{EventKind, LogEvent};
+use crate::net::heartbeats::HeartbeatService;
+use crate::net::{Client, NodeIdentity, Serials, SharedKeys};
 use crate::notify::Notifier;
 use crate::witness::WitnessClient;
 use crate::{Moment, NodeId};
@@ -28,112 +28,123 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use vip::farm::Whose;
+use vip::farm::ClientAssignment;
 use vip::manager::Manager;
 
-/// Longest that an order waits for a daemon that is starting; finding the engines of many modules takes a while.
-const LOADING: Duration = Duration::from_secs(20);
+/// How long a request waits for a starting daemon. Rediscovering the engines of many modules takes
+/// time.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A module that this node runs.
+/// A handle to a module that this node runs.
 #[derive(Clone)]
-pub struct Handle {
-    /// As it was configured when it was loaded.
+pub struct ModuleHandle {
+    /// The module's configuration at the time it was loaded.
     pub module: Arc<Module>,
-    /// Its thread.
-    pub inputs: Sender<Mail>,
+    /// The mailbox of the module's thread.
+    pub inputs: Sender<ModuleMessage>,
 }
 
-impl Handle {
-    /// Of a mirror: the other node.
-    pub fn peer_of(&self, me: NodeId) -> Option<NodeId> {
+impl ModuleHandle {
+    /// Returns the other node of a mirror, or `None` for other kinds of module.
+    pub fn peer_of(&self, local_id: NodeId) -> Option<NodeId> {
         match self.module.kind {
-            ModuleKind::Mirror => self.module.nodes.iter().copied().find(|&node| node != me),
+            ModuleKind::Mirror => self
+                .module
+                .nodes
+                .iter()
+                .copied()
+                .find(|&node| node != local_id),
             _ => None,
         }
     }
 }
 
-/// A farm's part on this node, for those who ask about it.
-pub trait FarmPart: Send + Sync {
+/// The query interface of a farm on this node.
+pub trait LocalFarm: Send + Sync {
     fn status(&self) -> FarmOnNode;
-    /// Which server has this client, by each rule; none: the farm does not run here.
-    fn whose(&self, client: IpAddr, port: Option<u16>) -> Option<Vec<Whose>>;
+    /// Returns the server of this client under each rule, or `None` if the farm is not running on
+    /// this node.
+    fn client_assignments(
+        &self,
+        client: IpAddr,
+        port: Option<u16>,
+    ) -> Option<Vec<ClientAssignment>>;
 }
 
 pub struct Node {
-    /// The configuration.
+    /// The cluster configuration.
     pub cluster: Cluster,
-    /// Of its file, of which this daemon runs everything.
+    /// The digest of the `cluster.toml` that this daemon has fully applied.
     pub digest: Arc<RwLock<String>>,
-    /// Its directory.
+    /// The configuration directory.
     pub config: PathBuf,
-    /// Which of its nodes this one is.
-    pub me: NodeId,
-    /// For engines.
-    pub home: Home,
-    /// Boot of today.
+    /// This node's ID.
+    pub local_id: NodeId,
+    /// The paths that engines use.
+    pub paths: EnginePaths,
+    /// The current boot ID.
     pub boot: String,
     /// The cluster's keys.
-    pub keys: Keys,
-    /// Which servers have the nodes' names.
+    pub keys: SharedKeys,
+    /// The serial number of the server that holds each node name.
     pub serials: Serials,
-    /// Another server was put in this one's place.
+    /// Set if this server has been replaced by another one.
     pub replaced: ReplacedNotice,
-    /// The other nodes.
+    /// The RPC clients of the other nodes.
     pub clients: BTreeMap<NodeId, Arc<Client>>,
-    /// Virtual addresses.
+    /// The virtual address manager.
     pub addresses: Manager,
-    /// What goes out.
+    /// The outgoing messages to other nodes.
     pub outboxes: Outboxes,
-    /// What is shown.
+    /// The published status of modules and nodes.
     pub status_store: Arc<StatusStore>,
-    /// Who is told, and does not look.
+    /// Sends notifications.
     pub notify: Notifier,
-    pub modules: RwLock<BTreeMap<String, Handle>>,
-    /// The parts of farms on this node.
-    pub farms: Mutex<BTreeMap<String, Arc<dyn FarmPart>>>,
-    /// Who may use the console.
-    pub console: Door,
-    /// Heartbeats, once they are started.
-    pub beats: OnceLock<Beats>,
-    /// What mirrors were told of the other nodes last: whether each is heard, and steadily.
-    told: Mutex<BTreeMap<NodeId, (Presence, bool)>>,
-    /// Of the program.
+    pub modules: RwLock<BTreeMap<String, ModuleHandle>>,
+    /// The farms that run on this node.
+    pub farms: Mutex<BTreeMap<String, Arc<dyn LocalFarm>>>,
+    /// The console's users and logins.
+    pub console: ConsoleAccess,
+    /// The heartbeat service, once it has started.
+    pub heartbeats: OnceLock<HeartbeatService>,
+    /// The reachability and stability of each peer, as last sent to the mirrors.
+    peer_states: Mutex<BTreeMap<NodeId, (Presence, bool)>>,
+    /// The program's version.
     pub version: String,
-    /// Whether the modules are loaded; whoever waits for that.
+    /// True once the modules are loaded, with a condition variable for waiters.
     loaded: (Mutex<bool>, Condvar),
     quorum: QuorumClient,
-    decider: Decider,
-    watch: Option<QuorumPoller>,
-    began: Instant,
+    quorum_handle: QuorumHandle,
+    quorum_poller: Option<QuorumPoller>,
+    started_at: Instant,
 }
 
 impl Node {
     #[expect(
         clippy::too_many_arguments,
-        reason = "the one place where a node is put together"
+        reason = "the only place where a node is constructed"
     )]
     pub fn new(
         (cluster, digest): (Cluster, Arc<RwLock<String>>),
         config: PathBuf,
-        me: NodeId,
-        home: Home,
+        local_id: NodeId,
+        paths: EnginePaths,
         boot: String,
-        (keys, serials, replaced): (Keys, Serials, ReplacedNotice),
+        (keys, serials, replaced): (SharedKeys, Serials, ReplacedNotice),
         clients: BTreeMap<NodeId, Arc<Client>>,
         addresses: Manager,
         outboxes: Outboxes,
         status_store: Arc<StatusStore>,
         notify: Notifier,
-        (quorum, decider, watch): (QuorumClient, Decider, Option<QuorumPoller>),
+        (quorum, quorum_handle, quorum_poller): (QuorumClient, QuorumHandle, Option<QuorumPoller>),
         version: String,
     ) -> Node {
         Node {
             cluster,
             digest,
             config,
-            me,
-            home,
+            local_id,
+            paths,
             boot,
             keys,
             serials,
@@ -145,71 +156,72 @@ impl Node {
             notify,
             modules: RwLock::default(),
             farms: Mutex::default(),
-            console: Door::default(),
-            told: Mutex::default(),
-            beats: OnceLock::new(),
+            console: ConsoleAccess::default(),
+            peer_states: Mutex::default(),
+            heartbeats: OnceLock::new(),
             version,
             loaded: (Mutex::default(), Condvar::new()),
             quorum,
-            decider,
-            watch,
-            began: Instant::now(),
+            quorum_handle,
+            quorum_poller,
+            started_at: Instant::now(),
         }
     }
 
-    /// The time of this daemon.
+    /// Returns the time since this daemon started.
     pub fn now(&self) -> Moment {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
-    /// The modules are loaded.
+    /// Records that the modules are loaded.
     pub fn set_loaded(&self) {
         *self.loaded.0.lock() = true;
         self.loaded.1.notify_all();
     }
 
-    /// Waits until they are: whoever asks before that must not hear that there are none. False: not in time.
+    /// Waits until the modules are loaded, so that an early request does not find none. Returns
+    /// false on timeout.
     pub fn wait_loaded(&self) -> bool {
         let mut loaded = self.loaded.0.lock();
         if !*loaded {
             self.loaded
                 .1
-                .wait_while_for(&mut loaded, |loaded| !*loaded, LOADING);
+                .wait_while_for(&mut loaded, |loaded| !*loaded, LOAD_TIMEOUT);
         }
         *loaded
     }
 
-    /// This node's name.
+    /// Returns this node's name.
     pub fn name(&self) -> &str {
-        self.cluster.name_of(self.me)
+        self.cluster.name_of(self.local_id)
     }
 
-    /// Who this node is, to others.
-    pub fn identity(&self) -> Identity {
-        Identity::node(&self.cluster.name, self.me, self.name())
-            .serial(self.cluster.serial_of(self.me))
+    /// Returns the identity that this node presents to others.
+    pub fn identity(&self) -> NodeIdentity {
+        NodeIdentity::node(&self.cluster.name, self.local_id, self.name())
+            .with_serial(self.cluster.serial_of(self.local_id))
     }
 
-    /// Who decides between isolated nodes.
+    /// Returns the configured quorum.
     pub fn quorum(&self) -> config::Quorum {
         self.cluster
             .quorum
             .clone()
-            .unwrap_or(config::Quorum::Nobody)
+            .unwrap_or(config::Quorum::Disabled)
     }
 
-    /// The witness, if it is the quorum.
+    /// Returns the witness client if the quorum is a witness or etcd.
     pub fn witness(&self) -> Option<Arc<WitnessClient>> {
-        self.decider.witness().cloned()
+        self.quorum_handle.witness().cloned()
     }
 
-    /// What the quorum says while all is well, if there is one.
-    pub fn watch(&self) -> Option<&QuorumPoller> {
-        self.watch.as_ref()
+    /// Returns the poller that monitors the quorum during normal operation, if there is a quorum.
+    pub fn quorum_poller(&self) -> Option<&QuorumPoller> {
+        self.quorum_poller.as_ref()
     }
 
-    /// Where a node is reached over the networks that `wanted` takes.
-    pub fn addresses_of(&self, node: NodeId, wanted: impl Fn(&Network) -> bool) -> Vec<SocketAddr> {
+    /// Returns the control addresses of `node` on the networks that `filter` accepts.
+    pub fn addresses_of(&self, node: NodeId, filter: impl Fn(&Network) -> bool) -> Vec<SocketAddr> {
         let networks = self
             .cluster
             .nodes
@@ -219,19 +231,19 @@ impl Node {
         let port = self.cluster.ports.control;
         networks
             .iter()
-            .filter(|network| wanted(network))
+            .filter(|network| filter(network))
             .map(|network| SocketAddr::new(network.advertise, port))
             .collect()
     }
 
-    /// Who is asked whether this node may lead a module. It asks as long as it takes.
+    /// Returns the arbiter for promoting this node in `module`. It retries without a timeout.
     pub fn arbiter(&self, module: &str, peer: NodeId) -> ClusterArbiter {
         let profile = crate::heartbeat::Profile {
-            hold: Duration::from_secs(365 * 86_400),
+            suspend_timeout: Duration::from_secs(365 * 86_400),
             ..self.cluster.profile
         };
-        ClusterArbiter::new(Settings {
-            me: self.identity(),
+        ClusterArbiter::new(ArbiterSettings {
+            local: self.identity(),
             peer,
             module: module.to_owned(),
             peer_addresses: self.addresses_of(peer, |_| true),
@@ -242,8 +254,8 @@ impl Node {
         })
     }
 
-    /// A module took a step: the operator reads it in the logs.
-    pub fn tell_step(&self, module: &str, event: LogEvent) {
+    /// Writes a module's state transition to the daemon's log and the module's event log.
+    pub fn log_transition(&self, module: &str, event: LogEvent) {
         tracing::info!(
             module,
             state = event.state,
@@ -251,93 +263,102 @@ impl Node {
             "{}",
             event.reason
         );
-        self.status_store.event(module, event);
+        self.status_store.append_event(module, event);
     }
 
-    /// What a module shows now; the other nodes hear of what is new.
-    pub fn publish(&self, module: &str, snapshot: Snapshot, facts: Option<Facts>) {
-        let Some(version) = self.status_store.publish(module, snapshot, facts) else {
+    /// Publishes a module's current status, and advertises any change to the other nodes.
+    pub fn publish(
+        &self,
+        module: &str,
+        snapshot: ModuleSnapshot,
+        advertised: Option<AdvertisedState>,
+    ) {
+        let Some(version) = self.status_store.publish(module, snapshot, advertised) else {
             return;
         };
-        self.outboxes.facts_changed();
-        if let Some(beats) = self.beats.get() {
-            beats.set_facts(version);
+        self.outboxes.broadcast_state();
+        if let Some(heartbeats) = self.heartbeats.get() {
+            heartbeats.set_state_version(version);
         }
     }
 
-    /// Of a farm that has a part here, for `status`.
+    /// Returns the status of a farm on this node.
     pub fn farm_status(&self, name: &str) -> Option<FarmOnNode> {
         let part = self.farms.lock().get(name).cloned()?;
         Some(part.status())
     }
 
-    /// The module of that name, if this node runs it.
-    pub fn module(&self, name: &str) -> Option<Handle> {
+    /// Returns the module with this name, if this node runs it.
+    pub fn module(&self, name: &str) -> Option<ModuleHandle> {
         self.modules.read().get(name).cloned()
     }
 
-    /// Tells every module.
-    pub fn tell_all(&self, input: impl Fn() -> Mail) {
+    /// Sends a message to every module.
+    pub fn broadcast(&self, input: impl Fn() -> ModuleMessage) {
         for handle in self.modules.read().values() {
             let _ = handle.inputs.send(input());
         }
     }
 
-    /// Tells every mirror that has `peer` as its other node.
-    pub fn tell_mirrors(&self, peer: NodeId, input: impl Fn() -> Mail) {
+    /// Sends a message to every mirror whose other node is `peer`.
+    pub fn send_to_mirrors(&self, peer: NodeId, input: impl Fn() -> ModuleMessage) {
         for handle in self
             .modules
             .read()
             .values()
-            .filter(|handle| handle.peer_of(self.me) == Some(peer))
+            .filter(|handle| handle.peer_of(self.local_id) == Some(peer))
         {
             let _ = handle.inputs.send(input());
         }
     }
 
-    /// The same of what a module that is made later has to know as well ([`Node::greet`]).
-    pub fn tell_heard(&self, peer: NodeId, news: HeartbeatNews) {
-        let mut told = self.told.lock();
-        let known = told.entry(peer).or_insert((Presence::Unknown, false));
-        match news {
-            HeartbeatNews::Presence(presence) => known.0 = presence,
-            HeartbeatNews::Steady(steady) => known.1 = steady,
+    /// Sends a heartbeat event to the mirrors of `peer`, and stores it for modules that start later
+    /// ([`Node::replay_peer_state`]).
+    pub fn dispatch_heartbeat_event(&self, peer: NodeId, event: PeerUpdate) {
+        let mut peer_states = self.peer_states.lock();
+        let known = peer_states
+            .entry(peer)
+            .or_insert((Presence::Unknown, false));
+        match event {
+            PeerUpdate::Presence(presence) => known.0 = presence,
+            PeerUpdate::Steady(steady) => known.1 = steady,
         }
-        self.tell_mirrors(peer, || news.input());
+        self.send_to_mirrors(peer, || event.to_message());
     }
 
-    /// Tells a module that was just made what the others were told; what is told them from now on, it hears as well.
-    pub fn greet(&self, peer: NodeId, inputs: &Sender<Mail>) {
-        let told = self.told.lock();
-        if let Some(&(presence, steady)) = told.get(&peer) {
-            let _ = inputs.send(Mail::Presence(presence));
-            let _ = inputs.send(Mail::Steady(steady));
+    /// Sends the current state of `peer` to a newly created module, which also receives all later
+    /// events.
+    pub fn replay_peer_state(&self, peer: NodeId, inputs: &Sender<ModuleMessage>) {
+        let peer_states = self.peer_states.lock();
+        if let Some(&(presence, steady)) = peer_states.get(&peer) {
+            let _ = inputs.send(ModuleMessage::Presence(presence));
+            let _ = inputs.send(ModuleMessage::Steady(steady));
         }
     }
 }
 
-/// News of heartbeats that concern modules.
+/// A heartbeat event that concerns modules.
 #[derive(Clone, Copy, Debug)]
-pub enum HeartbeatNews {
-    /// Whether the node is there.
+pub enum PeerUpdate {
+    /// The peer's reachability changed.
     Presence(Presence),
-    /// Long enough for what can wait.
+    /// Whether the peer has been reachable long enough for non-urgent actions.
     Steady(bool),
 }
 
-impl HeartbeatNews {
-    fn input(self) -> Mail {
+impl PeerUpdate {
+    fn to_message(self) -> ModuleMessage {
         match self {
-            HeartbeatNews::Presence(presence) => Mail::Presence(presence),
-            HeartbeatNews::Steady(steady) => Mail::Steady(steady),
+            PeerUpdate::Presence(presence) => ModuleMessage::Presence(presence),
+            PeerUpdate::Steady(steady) => ModuleMessage::Steady(steady),
         }
     }
 }
 
-/// A step, as it is logged.
+/// Builds the log event of a state transition.
 pub fn state_event(state: &str, reason: &str, code: &str, consequence: String) -> LogEvent {
     LogEvent {
-        kind: Kind::State,
+        kind: EventKind::State,
         state: state.to_owned(),
         reason: reason.to_owned(),
         reason_code: code.to_owned(),
@@ -345,29 +366,34 @@ pub fn state_event(state: &str, reason: &str, code: &str, consequence: String) -
     }
 }
 
-// Whether the daemon's own folders have room. Nothing depends on it at once: what cannot be written there is done without. But a
-// daemon that starts anew knows less, and what happened is written nowhere.
+// Warnings about the daemon's environment.
 //
-// Whether what runs is what is installed. Processes keep the program that they were started from: after an upgrade the daemon
-// has to be started anew, and engines live on until a swap.
+// Free space in the daemon's own directories: nothing fails immediately when they are full, but a
+// restarted daemon then has less state and events are not recorded.
+//
+// Outdated programs: a process keeps the binary from which it was started. After an upgrade, the
+// daemon must be restarted, and engines keep running until a switchover.
 
-/// Logs of the application and of engines, and what is recorded of them, take some MiB in a bad hour.
-const BYTES: u64 = 16 << 20;
-/// Sockets, locks and records of some modules.
-const FILES: u64 = 200;
+/// The minimum free space. Application logs, engine logs and event records can take several MiB in
+/// a bad hour.
+const MIN_FREE_BYTES: u64 = 16 << 20;
+/// The minimum number of free inodes, enough for the sockets, locks and records of several modules.
+const MIN_FREE_INODES: u64 = 200;
 
-/// What to do about folders that are nearly full, for `status`.
-pub fn room(state: &Path, run: &Path) -> Vec<Warning> {
+/// Returns a status warning for each of these directories that is nearly full.
+pub fn free_space_warnings(state: &Path, run: &Path) -> Vec<Warning> {
     [state, run]
         .into_iter()
-        .filter_map(|folder| look(folder).and_then(|(bytes, files)| warning(folder, bytes, files)))
+        .filter_map(|dir| {
+            free_space(dir).and_then(|(bytes, files)| low_space_warning(dir, bytes, files))
+        })
         .collect()
 }
 
-/// Bytes and files that still fit.
-fn look(folder: &Path) -> Option<(u64, u64)> {
-    let found = statvfs(folder).ok()?;
-    // Some file systems do not count files.
+/// Returns the available bytes and inodes.
+fn free_space(dir: &Path) -> Option<(u64, u64)> {
+    let found = statvfs(dir).ok()?;
+    // Some file systems do not limit the number of inodes.
     let files = if found.f_files == 0 {
         u64::MAX
     } else {
@@ -376,16 +402,16 @@ fn look(folder: &Path) -> Option<(u64, u64)> {
     Some((found.f_bavail.saturating_mul(found.f_frsize), files))
 }
 
-fn warning(folder: &Path, bytes: u64, files: u64) -> Option<Warning> {
-    let left = match (bytes < BYTES, files < FILES) {
-        (true, _) => format!("{} KiB are left", bytes / 1024),
-        (false, true) => format!("{files} files still fit"),
+fn low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning> {
+    let remaining = match (bytes < MIN_FREE_BYTES, files < MIN_FREE_INODES) {
+        (true, _) => format!("{} KiB free", bytes / 1024),
+        (false, true) => format!("space for {files} files"),
         (false, false) => return None,
     };
-    let path = Some(folder.to_owned());
-    let folder = folder.display();
+    let path = Some(dir.to_owned());
+    let dir = dir.display();
     let text = format!(
-        "{folder} is nearly full ({left}): modules go on, what happens is recorded nowhere; make room (`du -xh {folder}`)"
+        "{dir} is nearly full ({remaining}): modules keep running, but events may not be recorded; free some space (`du -xh {dir}`)"
     );
     Some(Warning {
         code: "nearly_full".into(),
@@ -394,33 +420,39 @@ fn warning(folder: &Path, bytes: u64, files: u64) -> Option<Warning> {
     })
 }
 
-/// The file itself, whatever its name is by now.
-fn file(program: &Path) -> Option<(u64, u64)> {
+/// Returns the device and inode of a program, which identify it regardless of its current name.
+fn file_identity(program: &Path) -> Option<(u64, u64)> {
     metadata(program)
         .ok()
         .map(|found| (found.dev(), found.ino()))
 }
 
-fn other(program: &Path) -> bool {
-    let (own, program) = (file(Path::new("/proc/self/exe")), file(program));
-    // What cannot be looked at is nothing to be told of.
-    own.is_some() && program.is_some() && own != program
+fn differs_from_running_binary(program: &Path) -> bool {
+    let (running, program) = (
+        file_identity(Path::new("/proc/self/exe")),
+        file_identity(program),
+    );
+    // Do not warn if either file cannot be examined.
+    running.is_some() && program.is_some() && running != program
 }
 
-/// A process runs another program than this one.
-pub fn runs_another(pid: u32) -> bool {
-    other(&PathBuf::from(format!("/proc/{pid}/exe")))
+/// Returns true if process `pid` runs a different binary than this process.
+pub fn runs_different_binary(pid: u32) -> bool {
+    differs_from_running_binary(&PathBuf::from(format!("/proc/{pid}/exe")))
 }
 
-/// What to do where another program was installed than this daemon runs, for `status`.
-pub fn program(program: &Path) -> Vec<Warning> {
-    let text = "another program is installed than the daemon runs: `systemctl restart understudy` (applications go on meanwhile)";
+/// Returns a status warning if the installed `program` is not the one that this daemon runs.
+pub fn outdated_daemon_warnings(program: &Path) -> Vec<Warning> {
+    let text = "the daemon is not running the installed version: run `systemctl restart understudy` (applications keep running)";
     let warning = || Warning {
         code: "daemon_outdated".into(),
         text: text.into(),
         path: None,
     };
-    other(program).then(warning).into_iter().collect()
+    differs_from_running_binary(program)
+        .then(warning)
+        .into_iter()
+        .collect()
 }
 
 #[cfg(test)]
@@ -428,15 +460,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn little_room_is_said_with_what_to_do() {
-        let said =
-            |bytes, files| warning(Path::new("/run/x"), bytes, files).map(|warning| warning.text);
-        assert_eq!(said(BYTES, FILES), None);
-        assert!(said(0, u64::MAX).is_some_and(|text| {
-            text.contains("/run/x is nearly full (0 KiB are left)")
-                && text.contains("du -xh /run/x")
+    fn low_space_warning_includes_a_hint() {
+        let text_for = |bytes, files| {
+            low_space_warning(Path::new("/run/x"), bytes, files).map(|warning| warning.text)
+        };
+        assert_eq!(text_for(MIN_FREE_BYTES, MIN_FREE_INODES), None);
+        assert!(text_for(0, u64::MAX).is_some_and(|text| {
+            text.contains("/run/x is nearly full (0 KiB free)") && text.contains("du -xh /run/x")
         }));
-        assert!(said(u64::MAX, 3).is_some_and(|text| text.contains("3 files")));
-        assert!(look(Path::new("/proc/self")).is_some());
+        assert!(text_for(u64::MAX, 3).is_some_and(|text| text.contains("3 files")));
+        assert!(free_space(Path::new("/proc/self")).is_some());
     }
 }

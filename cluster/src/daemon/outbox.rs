@@ -1,6 +1,7 @@
-//! What goes out to the other nodes: one thread each, so that a silent node delays nobody but itself.
+//! Sends messages to the other nodes. Each node has its own thread, so an unresponsive node delays
+//! no other.
 
-use super::mailbox::Shown;
+use super::mailbox::PeerStatus;
 use super::status_store::StatusStore;
 use crate::NodeId;
 use crate::net::{Client, Message};
@@ -11,151 +12,168 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-/// Words that wait for a node; they are said again by whoever needs an answer.
-const WAITING: usize = 1024;
-/// Jobs that wait for a worker.
-const JOBS: usize = 1024;
-/// Workers for what asks others and takes long.
+/// The capacity of a node's message queue. A sender that needs a response repeats its message.
+const MESSAGE_QUEUE_LEN: usize = 1024;
+/// The capacity of the job queue.
+const JOB_QUEUE_LEN: usize = 1024;
+/// The number of worker threads for slow jobs, such as remote requests.
 const WORKERS: usize = 4;
-/// For one message.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// After a failure.
-const PAUSE: Duration = Duration::from_millis(100);
-/// What a node knows of another is told again after this, whatever was acknowledged.
-const AGAIN: Duration = Duration::from_secs(10);
+/// Timeout for one message.
+const SEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay before retrying after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The interval at which the advertised state is resent even if it was acknowledged.
+const RESEND_INTERVAL: Duration = Duration::from_secs(10);
 
 type Job = Box<dyn FnOnce() + Send>;
 
 enum Outgoing {
-    Word(Box<Message>),
-    Facts,
+    Message(Box<Message>),
+    StateChanged,
 }
 
 struct Route {
-    parcels: Sender<Outgoing>,
-    told: Arc<AtomicU64>,
+    queue: Sender<Outgoing>,
+    acked_version: Arc<AtomicU64>,
 }
 
-/// All of them.
+/// The outboxes of all other nodes, and the worker pool.
 pub struct Outboxes {
     routes: BTreeMap<NodeId, Route>,
     jobs: Sender<Job>,
 }
 
-/// What is told of this node beside its modules.
+/// The node-level part of the advertised state.
 #[derive(Clone, Debug)]
-pub struct Heading {
-    /// Of the program.
+pub struct NodeInfo {
+    /// The program version.
     pub version: String,
-    /// Of `cluster.toml`, as this daemon runs it.
+    /// The digest of the `cluster.toml` that this daemon has loaded.
     pub config_digest: Arc<RwLock<String>>,
 }
 
 impl Outboxes {
-    /// Starts the threads. `digests`: of the modules' folders, now.
+    /// Starts the threads. `digests` returns the current digests of the module directories.
     pub fn start(
         clients: &BTreeMap<NodeId, Arc<Client>>,
         status_store: &Arc<StatusStore>,
-        heading: &Heading,
+        node_info: &NodeInfo,
         digests: &Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
     ) -> std::io::Result<Outboxes> {
         let mut routes = BTreeMap::new();
         for (&node, client) in clients {
-            let (parcels, taken) = bounded(WAITING);
-            let told = Arc::new(AtomicU64::new(0));
-            let carrier = Carrier {
+            let (queue, receiver) = bounded(MESSAGE_QUEUE_LEN);
+            let acked_version = Arc::new(AtomicU64::new(0));
+            let worker = OutboxWorker {
                 client: client.clone(),
                 status_store: status_store.clone(),
-                heading: heading.clone(),
+                node_info: node_info.clone(),
                 digests: digests.clone(),
-                told: told.clone(),
+                acked_version: acked_version.clone(),
             };
             std::thread::Builder::new()
                 .name(format!("to-node{}", node.0))
-                .spawn(move || carrier.run(&taken))?;
-            routes.insert(node, Route { parcels, told });
+                .spawn(move || worker.run(&receiver))?;
+            routes.insert(
+                node,
+                Route {
+                    queue,
+                    acked_version,
+                },
+            );
         }
-        let (jobs, taken) = bounded::<Job>(JOBS);
+        let (jobs, receiver) = bounded::<Job>(JOB_QUEUE_LEN);
         for number in 0..WORKERS {
-            let taken = taken.clone();
+            let receiver = receiver.clone();
             std::thread::Builder::new()
                 .name(format!("work-{number}"))
-                .spawn(move || taken.iter().for_each(|job| job()))?;
+                .spawn(move || receiver.iter().for_each(|job| job()))?;
         }
         Ok(Outboxes { routes, jobs })
     }
 
-    /// Says something to a node, once, in order with what was said before; lost when the node does not answer.
+    /// Queues `message` for `node`. Messages are sent in order and at most once, and are lost if
+    /// the node does not respond.
     pub fn send(&self, node: NodeId, message: Message) {
         if let Some(route) = self.routes.get(&node) {
-            let _ = route.parcels.try_send(Outgoing::Word(Box::new(message)));
+            let _ = route.queue.try_send(Outgoing::Message(Box::new(message)));
         }
     }
 
-    /// What this node shows has changed: everybody is told the latest.
-    pub fn facts_changed(&self) {
+    /// Sends the latest advertised state to all nodes after a change.
+    pub fn broadcast_state(&self) {
         for route in self.routes.values() {
-            let _ = route.parcels.try_send(Outgoing::Facts);
+            let _ = route.queue.try_send(Outgoing::StateChanged);
         }
     }
 
-    /// A node's daemon started anew, and knows nothing.
-    pub fn forgotten(&self, node: NodeId) {
+    /// Resends the advertised state to a node whose daemon has restarted.
+    pub fn resend_state(&self, node: NodeId) {
         if let Some(route) = self.routes.get(&node) {
-            route.told.store(0, SeqCst);
-            let _ = route.parcels.try_send(Outgoing::Facts);
+            route.acked_version.store(0, SeqCst);
+            let _ = route.queue.try_send(Outgoing::StateChanged);
         }
     }
 
-    /// Does something that may take long, elsewhere.
-    pub fn work(&self, job: impl FnOnce() + Send + 'static) {
+    /// Runs a slow job on a worker thread. The job is dropped if the queue is full.
+    pub fn spawn_job(&self, job: impl FnOnce() + Send + 'static) {
         let _ = self.jobs.try_send(Box::new(job));
     }
 }
 
-struct Carrier {
+struct OutboxWorker {
     client: Arc<Client>,
     status_store: Arc<StatusStore>,
-    heading: Heading,
+    node_info: NodeInfo,
     digests: Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
-    told: Arc<AtomicU64>,
+    acked_version: Arc<AtomicU64>,
 }
 
-impl Carrier {
-    fn run(&self, parcels: &Receiver<Outgoing>) {
+impl OutboxWorker {
+    fn run(&self, queue: &Receiver<Outgoing>) {
         loop {
-            match parcels.recv_timeout(if self.behind() { PAUSE } else { AGAIN }) {
-                Ok(Outgoing::Word(message)) => drop(self.client.call(&message.encode(), PATIENCE)),
-                Ok(Outgoing::Facts) => {}
-                Err(RecvTimeoutError::Timeout) if !self.behind() => self.told.store(0, SeqCst),
+            match queue.recv_timeout(if self.is_behind() {
+                RETRY_DELAY
+            } else {
+                RESEND_INTERVAL
+            }) {
+                Ok(Outgoing::Message(message)) => {
+                    drop(self.client.call(&message.encode(), SEND_TIMEOUT))
+                }
+                Ok(Outgoing::StateChanged) => {}
+                Err(RecvTimeoutError::Timeout) if !self.is_behind() => {
+                    self.acked_version.store(0, SeqCst)
+                }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            if self.behind() {
-                self.tell();
+            if self.is_behind() {
+                self.send_state();
             }
         }
     }
 
-    fn behind(&self) -> bool {
-        self.told.load(SeqCst) < self.status_store.version().max(1)
+    fn is_behind(&self) -> bool {
+        self.acked_version.load(SeqCst) < self.status_store.version().max(1)
     }
 
-    fn tell(&self) {
-        let (version, modules) = self.status_store.all();
-        let text = |shown: &Shown| serde_json::to_string(shown).expect("plain data becomes JSON");
-        let message = Message::Facts {
+    fn send_state(&self) {
+        let (version, modules) = self.status_store.local_modules();
+        let text = |shown: &PeerStatus| {
+            serde_json::to_string(shown).expect("plain data serializes to JSON")
+        };
+        let message = Message::AdvertisedState {
             version,
-            program: self.heading.version.clone(),
-            config_digest: self.heading.config_digest.read().clone(),
+            program: self.node_info.version.clone(),
+            config_digest: self.node_info.config_digest.read().clone(),
             modules: modules
                 .iter()
                 .map(|(name, shown)| (name.clone(), text(shown)))
                 .collect(),
             digests: (self.digests)(),
         };
-        if self.client.call(&message.encode(), PATIENCE).is_ok() {
-            self.told.store(version.max(1), SeqCst);
+        if self.client.call(&message.encode(), SEND_TIMEOUT).is_ok() {
+            self.acked_version.store(version.max(1), SeqCst);
         }
     }
 }

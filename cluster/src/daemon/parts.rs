@@ -1,11 +1,12 @@
-//! What a module's thread is made of: its application and its checks, told what they need to know, and what they tell the failover machine.
+//! Sets up the application runner and the checks of a module's thread, and converts their events
+//! for the failover state machine.
 
-use super::mailbox::Mail;
+use super::mailbox::ModuleMessage;
 use super::node::Node;
 use crate::config::{self, Check, CheckKind, Module, ModuleKind};
 use crate::failover::{Event, OnFailure};
-use crate::module::application::{self, AppEvent, Spec};
-use crate::module::checks::{self, CheckEvent, Setup};
+use crate::module::application::{self, AppEvent, ApplicationSpec};
+use crate::module::checks::{self, CheckContext, CheckEvent};
 use crate::module::systemd::Systemd;
 use crate::module::{CallContext, Environment};
 use crossbeam::channel::Sender;
@@ -13,12 +14,12 @@ use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// What scripts and checks are told of the module.
+/// Returns the environment for the module's scripts and checks.
 pub fn environment(node: &Node, module: &Module) -> Environment {
     let peer = module
         .nodes
         .iter()
-        .find(|&&id| id != node.me)
+        .find(|&&id| id != node.local_id)
         .filter(|_| module.kind == ModuleKind::Mirror);
     Environment {
         module: module.name.clone(),
@@ -38,14 +39,19 @@ pub fn environment(node: &Node, module: &Module) -> Environment {
     }
 }
 
-/// The application, on this node. `engines`: the processes that hold the directories by right.
-pub fn application(node: &Arc<Node>, module: &Arc<Module>, engines: Arc<Mutex<Vec<u32>>>) -> Spec {
+/// Returns the application's definition on this node. `engines` lists the processes that may
+/// legitimately hold the directories.
+pub fn application_spec(
+    node: &Arc<Node>,
+    module: &Arc<Module>,
+    engines: Arc<Mutex<Vec<u32>>>,
+) -> ApplicationSpec {
     let (status_store, name) = (node.status_store.clone(), module.name.clone());
-    Spec {
+    ApplicationSpec {
         environment: environment(node, module),
-        folder: module.folder.clone(),
+        module_dir: module.dir.clone(),
         application: module.application.clone(),
-        run: node.home.run.clone(),
+        run: node.paths.run.clone(),
         systemd: Systemd::detect(),
         spared: Arc::new(move || {
             engines
@@ -59,30 +65,30 @@ pub fn application(node: &Arc<Node>, module: &Arc<Module>, engines: Arc<Mutex<Ve
     }
 }
 
-/// Where its events go.
-pub fn app_report(inputs: &Sender<Mail>) -> application::ApplicationSink {
+/// Returns a sink that forwards application events to `inputs`.
+pub fn application_sink(inputs: &Sender<ModuleMessage>) -> application::ApplicationSink {
     let inputs = inputs.clone();
-    Arc::new(move |event| drop(inputs.send(Mail::App(event))))
+    Arc::new(move |event| drop(inputs.send(ModuleMessage::App(event))))
 }
 
-/// What checks need to know.
-pub fn checks(node: &Arc<Node>, module: &Arc<Module>) -> Setup {
+/// Returns the context in which the module's checks run.
+pub fn check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckContext {
     let (status_store, name, others) = (
         node.status_store.clone(),
         module.name.clone(),
         node.status_store.clone(),
     );
-    Setup {
+    CheckContext {
         environment: environment(node, module),
-        folder: module.folder.clone(),
+        directory: module.dir.clone(),
         context: Arc::new(move || {
             let state = status_store
-                .own(&name)
+                .local_snapshot(&name)
                 .map_or_else(String::new, |shown| shown.state.clone());
             CallContext::new(&state, &state, "check")
         }),
         systemd: Systemd::detect(),
-        module: Arc::new(move |other| match others.own(other) {
+        module_status: Arc::new(move |other| match others.local_snapshot(other) {
             Some(shown) if shown.serves => Ok(()),
             Some(shown) => Err(format!("{other} is {}: {}", shown.state, shown.reason)),
             None => Err(format!("{other} does not run on this node")),
@@ -90,16 +96,17 @@ pub fn checks(node: &Arc<Node>, module: &Arc<Module>) -> Setup {
     }
 }
 
-/// Checks of the module's own addresses, as a client's machine would look: they tell, and move nothing.
-pub fn from_outside(module: &Module) -> Vec<Check> {
-    let own = |address: &SocketAddr| {
+/// Returns copies of the TCP checks of the module's virtual IPs, to be run from another node as a
+/// client would. Their failures are only logged.
+pub fn client_view_checks(module: &Module) -> Vec<Check> {
+    let is_virtual_ip = |address: &SocketAddr| {
         module
             .virtual_ips
             .iter()
             .any(|ip| ip.address == address.ip())
     };
     let outside = module.checks.iter().filter(
-        |check| matches!(&check.kind, CheckKind::Tcp { addresses } if addresses.iter().all(own)),
+        |check| matches!(&check.kind, CheckKind::Tcp { addresses } if addresses.iter().all(is_virtual_ip)),
     );
     outside
         .map(|check| Check {
@@ -110,18 +117,19 @@ pub fn from_outside(module: &Module) -> Vec<Check> {
         .collect()
 }
 
-/// Where their events go.
-pub fn check_report(inputs: &Sender<Mail>) -> checks::CheckSink {
+/// Returns a sink that forwards check events to `inputs`.
+pub fn check_sink(inputs: &Sender<ModuleMessage>) -> checks::CheckSink {
     let inputs = inputs.clone();
-    Arc::new(move |event| drop(inputs.send(Mail::Check(event))))
+    Arc::new(move |event| drop(inputs.send(ModuleMessage::Check(event))))
 }
 
 impl AppEvent {
-    /// None: nothing new for the machine, whose clock tries again.
-    pub fn told(self) -> Option<Event> {
+    /// Converts the event for the state machine. Returns `None` if the machine's timer will retry
+    /// anyway.
+    pub fn into_event(self) -> Option<Event> {
         match self {
             AppEvent::Started => Some(Event::AppStarted),
-            AppEvent::Failed(why) => Some(Event::AppFailed(why)),
+            AppEvent::Failed(reason) => Some(Event::AppFailed(reason)),
             AppEvent::Stopped => Some(Event::AppStopped),
             AppEvent::StillHeld(_) => None,
         }
@@ -129,20 +137,20 @@ impl AppEvent {
 }
 
 impl CheckEvent {
-    /// None: only a line in the log.
-    pub fn told(self) -> Option<Event> {
-        let (name, on_failure, why) = match self {
+    /// Converts the event for the state machine. Returns `None` if it is only logged.
+    pub fn into_event(self) -> Option<Event> {
+        let (name, on_failure, reason) = match self {
             CheckEvent::Failed {
                 name,
                 on_failure,
-                why,
-            } => (name, on_failure, why),
+                reason,
+            } => (name, on_failure, reason),
             CheckEvent::Passed { .. } => return None,
-            CheckEvent::Well => return Some(Event::ChecksWell),
+            CheckEvent::WaitCleared => return Some(Event::ChecksPassed),
         };
         match on_failure {
             config::FailurePolicy::Restart => {
-                Some(Event::AppFailed(format!("check {name}: {why}")))
+                Some(Event::AppFailed(format!("check {name}: {reason}")))
             }
             config::FailurePolicy::Failover => Some(Event::CheckFailed(name, OnFailure::Failover)),
             config::FailurePolicy::Stop => Some(Event::CheckFailed(name, OnFailure::Stop)),
@@ -157,14 +165,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restart_is_a_failure_and_a_log_is_nothing() {
+    fn events_map_to_state_machine_events() {
         let failed = |on_failure| {
             CheckEvent::Failed {
                 name: "sql".into(),
                 on_failure,
-                why: "no answer".into(),
+                reason: "no answer".into(),
             }
-            .told()
+            .into_event()
         };
         assert_eq!(
             failed(config::FailurePolicy::Restart),
@@ -175,7 +183,10 @@ mod tests {
             Some(Event::CheckFailed("sql".into(), OnFailure::Wait))
         );
         assert_eq!(failed(config::FailurePolicy::Log), None);
-        assert_eq!(CheckEvent::Well.told(), Some(Event::ChecksWell));
-        assert_eq!(AppEvent::StillHeld("x".into()).told(), None);
+        assert_eq!(
+            CheckEvent::WaitCleared.into_event(),
+            Some(Event::ChecksPassed)
+        );
+        assert_eq!(AppEvent::StillHeld("x".into()).into_event(), None);
     }
 }

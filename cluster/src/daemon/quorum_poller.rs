@@ -1,14 +1,17 @@
-//! What the quorum says while all is well: one question of this node each pulse, not one of each of its modules.
+//! Polls the quorum during normal operation, with one query per interval for all modules of this
+//! node.
 //!
-//! A module that wants to know asks again and again, and is told what was answered last. What it does not know yet reaches it as an
-//! input: the first answer at once, and another one than before. Who has stopped to ask is forgotten.
+//! A module renews its subscription repeatedly and gets the last response in return. The first
+//! response, and each one that differs from the previous, is also sent to it as an input.
+//! Subscriptions that are not renewed expire.
 //!
-//! Where nobody wants to know anything, it is asked now and then all the same: a secondary that cannot ask would not take over.
+//! Without subscribers, the quorum is still polled occasionally, because a secondary that cannot
+//! reach it could not take over.
 
-use super::mailbox::{Mail, QuorumNews};
-use crate::arbiter::Decider;
+use super::mailbox::{ModuleMessage, QuorumResponse};
+use crate::arbiter::QuorumHandle;
 use crate::heartbeat::Profile;
-use crate::quorum::witness::{Reply, SETS, WitnessRequest};
+use crate::quorum::witness::{MAX_SETS_PER_QUERY, Reply, WitnessRequest};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -16,203 +19,228 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// A module that has been silent for so many pulses is forgotten.
-const FORGOTTEN: u32 = 5;
-/// So many pulses are between two questions that no module has.
-const IDLE: u32 = 5;
+/// The number of poll intervals after which a subscription that was not renewed expires.
+const SUBSCRIPTION_TTL_INTERVALS: u32 = 5;
+/// The number of poll intervals between queries when there are no subscribers.
+const IDLE_POLL_INTERVALS: u32 = 5;
 
-/// Said once.
-static OTHER: std::sync::Once = std::sync::Once::new();
+/// Ensures that the warning about an outdated witness is logged only once.
+static OUTDATED_WITNESS_WARNING: std::sync::Once = std::sync::Once::new();
 
-/// One question about `sets`, [`SETS`] at most. No answer: none of them is told anything, and there is a reason.
-fn ask(decider: &Decider, sets: &[Uuid], profile: &Profile) -> Result<Vec<QuorumNews>, String> {
-    match decider {
-        Decider::Nobody => Err("nobody is asked".into()),
-        Decider::Witness(witness) => {
+/// Queries the quorum about at most [`MAX_SETS_PER_QUERY`] replica sets. On failure, returns the
+/// reason.
+fn query_quorum(
+    quorum: &QuorumHandle,
+    sets: &[Uuid],
+    profile: &Profile,
+) -> Result<Vec<QuorumResponse>, String> {
+    match quorum {
+        QuorumHandle::NoQuorum => Err("no quorum is configured".into()),
+        QuorumHandle::Witness(witness) => {
             let request = WitnessRequest::QueryMany {
                 sets: sets.to_vec(),
             };
-            match witness.ask(Uuid::nil(), &request, profile.witness_away) {
+            match witness.send_request(Uuid::nil(), &request, profile.witness_away) {
                 Ok(Reply::KnownMany {
                     incarnation,
                     records,
                 }) => Ok(records
                     .into_iter()
                     .map(|record| {
-                        QuorumNews::Known(Reply::Known {
+                        QuorumResponse::Witness(Reply::Known {
                             incarnation,
                             record,
                         })
                     })
                     .collect()),
                 Ok(_) => {
-                    OTHER.call_once(|| {
+                    OUTDATED_WITNESS_WARNING.call_once(|| {
                         tracing::warn!(
-                            "the witness does not know the question about many modules: upgrade it, nothing can fail over before"
+                            "the witness does not support batched queries; upgrade it, because no module can fail over until then"
                         )
                     });
-                    Err("the witness has to be upgraded".into())
+                    Err("the witness must be upgraded".into())
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the witness did not answer");
+                    tracing::debug!(%error, "the witness did not respond");
                     Err(error.to_string())
                 }
             }
         }
-        Decider::Tiebreaker(address) => {
-            let answers = matches!(crate::ping::ping(*address, profile.witness_pulse), Ok(true));
-            if answers {
-                Ok(vec![QuorumNews::Pong; sets.len()])
+        QuorumHandle::Tiebreaker(address) => {
+            let responses = matches!(
+                crate::ping::ping(*address, profile.witness_poll_interval),
+                Ok(true)
+            );
+            if responses {
+                Ok(vec![QuorumResponse::Pong; sets.len()])
             } else {
-                Err(format!("{address} does not answer a ping"))
+                Err(format!("{address} does not respond to ping"))
             }
         }
     }
 }
 
 struct Subscription {
-    inputs: Sender<Mail>,
-    last: Instant,
-    /// And when it was asked for: what it says may have changed since.
-    answer: Option<(QuorumNews, Instant)>,
+    inputs: Sender<ModuleMessage>,
+    renewed_at: Instant,
+    /// The last response and the time of its query. The state may have changed since.
+    response: Option<(QuorumResponse, Instant)>,
 }
 
 impl Subscription {
-    fn answered(&mut self, answer: QuorumNews, asked: Instant) {
-        let news = self
-            .answer
+    fn update(&mut self, response: QuorumResponse, queried_at: Instant) {
+        let has_changed = self
+            .response
             .as_ref()
-            .is_none_or(|(before, _)| *before != answer);
-        if news {
-            // One that cannot take it now asks again.
-            let _ = self.inputs.try_send(Mail::Quorum(answer.clone(), asked));
+            .is_none_or(|(before, _)| *before != response);
+        if has_changed {
+            // If the module's queue is full, it gets the response when it renews its subscription.
+            let _ = self
+                .inputs
+                .try_send(ModuleMessage::Quorum(response.clone(), queried_at));
         }
-        self.answer = Some((answer, asked));
+        self.response = Some((response, queried_at));
     }
 }
 
 type Subscriptions = Arc<Mutex<BTreeMap<Uuid, Subscription>>>;
 
-/// When it answered last, and why it has not since.
-type LastAnswer = Arc<Mutex<(Instant, String)>>;
+/// The time of the last successful query, and the reason for the latest failure.
+type LastContact = Arc<Mutex<(Instant, String)>>;
 
-/// What the quorum says of the sets that it was asked about, or why it says nothing.
-type Polled = Result<Vec<QuorumNews>, String>;
+/// One response per queried replica set, or the reason for the failure.
+type PollResult = Result<Vec<QuorumResponse>, String>;
 
-/// The thread that asks; it ends with this.
+/// The handle of the polling thread, which exits when the handle is dropped.
 pub struct QuorumPoller {
     subscriptions: Subscriptions,
-    event_flag: Sender<()>,
-    heard: LastAnswer,
-    patience: Duration,
+    wake_tx: Sender<()>,
+    last_contact: LastContact,
+    failure_timeout: Duration,
 }
 
 impl QuorumPoller {
-    /// Starts it, where anybody decides. Nothing is asked before a module wants to know.
-    pub fn start(decider: Decider, profile: Profile) -> std::io::Result<Option<QuorumPoller>> {
-        if matches!(decider, Decider::Nobody) {
+    /// Starts the polling thread. Returns `None` if there is no quorum.
+    pub fn start(quorum: QuorumHandle, profile: Profile) -> std::io::Result<Option<QuorumPoller>> {
+        if matches!(quorum, QuorumHandle::NoQuorum) {
             return Ok(None);
         }
-        let (event_flag, rung) = bounded(1);
+        let (wake_tx, wake_rx) = bounded(1);
         let subscriptions = Subscriptions::default();
-        let heard = LastAnswer::new(Mutex::new((Instant::now(), String::new())));
-        let of_thread = (subscriptions.clone(), heard.clone());
-        let ask = move |sets: &[Uuid]| ask(&decider, sets, &profile);
+        let last_contact = LastContact::new(Mutex::new((Instant::now(), String::new())));
+        let shared = (subscriptions.clone(), last_contact.clone());
+        let query = move |sets: &[Uuid]| query_quorum(&quorum, sets, &profile);
         std::thread::Builder::new()
             .name("quorum".into())
-            .spawn(move || run(&of_thread, &rung, profile.witness_pulse, &ask))?;
-        let patience = profile.witness_away.max(profile.witness_pulse * IDLE) * 2;
+            .spawn(move || run(&shared, &wake_rx, profile.witness_poll_interval, &query))?;
+        let failure_timeout = profile
+            .witness_away
+            .max(profile.witness_poll_interval * IDLE_POLL_INTERVALS)
+            * 2;
         Ok(Some(QuorumPoller {
             subscriptions,
-            event_flag,
-            heard,
-            patience,
+            wake_tx,
+            last_contact,
+            failure_timeout,
         }))
     }
 
-    /// Why this node could not ask, if that has been so for a while.
-    pub fn trouble(&self) -> Option<String> {
-        let heard = self.heard.lock();
-        (heard.0.elapsed() > self.patience).then(|| heard.1.clone())
+    /// Returns the reason if the quorum has been unreachable for a while.
+    pub fn failure_reason(&self) -> Option<String> {
+        let last_contact = self.last_contact.lock();
+        (last_contact.0.elapsed() > self.failure_timeout).then(|| last_contact.1.clone())
     }
 
-    /// A module wants to know what is known of its `set`; news go to `inputs`. What was answered last, and how long ago that was
-    /// asked for.
-    pub fn want(&self, set: Uuid, inputs: &Sender<Mail>) -> Option<(QuorumNews, Duration)> {
+    /// Subscribes a module to the state of `set`, or renews its subscription. Changes are sent to
+    /// `inputs`.
+    ///
+    /// Returns the last response and the time since its query, if there is one.
+    pub fn subscribe(
+        &self,
+        set: Uuid,
+        inputs: &Sender<ModuleMessage>,
+    ) -> Option<(QuorumResponse, Duration)> {
         let mut subscriptions = self.subscriptions.lock();
         if let Some(subscription) = subscriptions
             .get_mut(&set)
             .filter(|subscription| subscription.inputs.same_channel(inputs))
         {
-            subscription.last = Instant::now();
+            subscription.renewed_at = Instant::now();
             return subscription
-                .answer
+                .response
                 .clone()
-                .map(|(answer, asked)| (answer, asked.elapsed()));
+                .map(|(response, queried_at)| (response, queried_at.elapsed()));
         }
         drop(subscriptions);
-        self.ask(set, inputs);
+        self.query_now(set, inputs);
         None
     }
 
-    /// The same of a module to which it matters what is true now: it is asked at once, and the answer comes as news.
-    pub fn ask(&self, set: Uuid, inputs: &Sender<Mail>) {
+    /// Like [`Self::subscribe`], but queries the quorum immediately. The response is sent to
+    /// `inputs`.
+    pub fn query_now(&self, set: Uuid, inputs: &Sender<ModuleMessage>) {
         self.subscriptions.lock().insert(
             set,
             Subscription {
                 inputs: inputs.clone(),
-                last: Instant::now(),
-                answer: None,
+                renewed_at: Instant::now(),
+                response: None,
             },
         );
-        // Rung already: it has not looked yet.
-        let _ = self.event_flag.try_send(());
+        // If the channel is full, a wake-up is already pending.
+        let _ = self.wake_tx.try_send(());
     }
 }
 
 fn run(
-    (subscriptions, heard): &(Subscriptions, LastAnswer),
-    rung: &Receiver<()>,
-    pulse: Duration,
-    ask: &dyn Fn(&[Uuid]) -> Polled,
+    (subscriptions, last_contact): &(Subscriptions, LastContact),
+    wake_rx: &Receiver<()>,
+    interval: Duration,
+    query: &dyn Fn(&[Uuid]) -> PollResult,
 ) {
-    let mut next = Instant::now() + pulse;
+    let mut next = Instant::now() + interval;
     let mut last = Instant::now();
     loop {
-        if rung.recv_deadline(next) == Err(RecvTimeoutError::Disconnected) {
+        if wake_rx.recv_deadline(next) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
-        // Whoever rings does not hold the others up.
-        let whole = Instant::now() >= next;
-        if whole {
-            next = Instant::now() + pulse;
+        // A wake-up for a new subscriber must not postpone the periodic poll of the others.
+        let is_full_poll = Instant::now() >= next;
+        if is_full_poll {
+            next = Instant::now() + interval;
             subscriptions.lock().retain(|_, subscription| {
-                subscription.answer.is_none() || subscription.last.elapsed() < pulse * FORGOTTEN
+                subscription.response.is_none()
+                    || subscription.renewed_at.elapsed() < interval * SUBSCRIPTION_TTL_INTERVALS
             });
         }
         let sets: Vec<Uuid> = subscriptions
             .lock()
             .iter()
-            .filter(|(_, subscription)| whole || subscription.answer.is_none())
+            .filter(|(_, subscription)| is_full_poll || subscription.response.is_none())
             .map(|(set, _)| *set)
             .collect();
-        let idle = sets.is_empty() && whole && last.elapsed() >= pulse * IDLE;
-        for sets in sets.chunks(SETS).chain(idle.then_some(&[][..])) {
-            let asked = Instant::now();
-            last = asked;
-            let answers = match ask(sets) {
-                Ok(answers) => answers,
-                // The rest would wait for the same silence.
-                Err(why) => {
-                    heard.lock().1 = why;
+        let idle =
+            sets.is_empty() && is_full_poll && last.elapsed() >= interval * IDLE_POLL_INTERVALS;
+        for sets in sets
+            .chunks(MAX_SETS_PER_QUERY)
+            .chain(idle.then_some(&[][..]))
+        {
+            let queried_at = Instant::now();
+            last = queried_at;
+            let responses = match query(sets) {
+                Ok(responses) => responses,
+                // The remaining batches would only wait for the same timeout.
+                Err(reason) => {
+                    last_contact.lock().1 = reason;
                     break;
                 }
             };
-            heard.lock().0 = asked;
+            last_contact.lock().0 = queried_at;
             let mut subscriptions = subscriptions.lock();
-            for (set, answer) in sets.iter().zip(answers) {
+            for (set, response) in sets.iter().zip(responses) {
                 if let Some(subscription) = subscriptions.get_mut(set) {
-                    subscription.answered(answer, asked);
+                    subscription.update(response, queried_at);
                 }
             }
         }
@@ -224,48 +252,52 @@ mod tests {
     use super::*;
     use crossbeam::channel::unbounded;
 
-    const LONG: Duration = Duration::from_secs(3600);
-    const SOON: Duration = Duration::from_secs(60);
+    const NEVER: Duration = Duration::from_secs(3600);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn start(
-        pulse: Duration,
-        ask: impl Fn(&[Uuid]) -> Result<Vec<QuorumNews>, String> + Send + 'static,
+        interval: Duration,
+        query: impl Fn(&[Uuid]) -> Result<Vec<QuorumResponse>, String> + Send + 'static,
     ) -> (QuorumPoller, std::thread::JoinHandle<()>) {
-        let (event_flag, rung) = bounded(1);
-        let (subscriptions, heard) = (
+        let (wake_tx, wake_rx) = bounded(1);
+        let (subscriptions, last_contact) = (
             Subscriptions::default(),
-            LastAnswer::new(Mutex::new((Instant::now(), String::new()))),
+            LastContact::new(Mutex::new((Instant::now(), String::new()))),
         );
-        let of_thread = (subscriptions.clone(), heard.clone());
+        let shared = (subscriptions.clone(), last_contact.clone());
         (
             QuorumPoller {
                 subscriptions,
-                event_flag,
-                heard,
-                patience: pulse * 2,
+                wake_tx,
+                last_contact,
+                failure_timeout: interval * 2,
             },
-            std::thread::spawn(move || run(&of_thread, &rung, pulse, &ask)),
+            std::thread::spawn(move || run(&shared, &wake_rx, interval, &query)),
         )
     }
 
-    /// The password was wrong on the secondary only: all was green, and nobody would have taken over.
+    /// Regression test: the password was wrong only on the secondary. The status was OK, but a
+    /// failover would have failed.
     #[test]
-    fn who_wants_nothing_still_learns_that_it_cannot_ask() {
-        let (watch, thread) = start(Duration::from_millis(5), |_| Err("wrong password".into()));
-        let begun = Instant::now();
-        while watch.trouble().is_none_or(|why| why.is_empty()) {
-            assert!(begun.elapsed() < SOON, "not noticed");
+    fn failure_is_detected_without_subscribers() {
+        let (poller, thread) = start(Duration::from_millis(5), |_| Err("wrong password".into()));
+        let started = Instant::now();
+        while poller
+            .failure_reason()
+            .is_none_or(|reason| reason.is_empty())
+        {
+            assert!(started.elapsed() < TIMEOUT, "the failure was not detected");
             std::thread::yield_now();
         }
-        assert_eq!(watch.trouble().as_deref(), Some("wrong password"));
-        drop(watch);
+        assert_eq!(poller.failure_reason().as_deref(), Some("wrong password"));
+        drop(poller);
         thread.join().unwrap();
     }
 
-    fn known(sets: &[Uuid]) -> Vec<QuorumNews> {
+    fn known_responses(sets: &[Uuid]) -> Vec<QuorumResponse> {
         sets.iter()
             .map(|set| {
-                QuorumNews::Known(Reply::Known {
+                QuorumResponse::Witness(Reply::Known {
                     incarnation: *set,
                     record: None,
                 })
@@ -273,99 +305,113 @@ mod tests {
             .collect()
     }
 
-    fn told(inputs: &Receiver<Mail>) -> QuorumNews {
-        match inputs.recv_timeout(SOON) {
-            Ok(Mail::Quorum(answer, _)) => answer,
-            _ => panic!("not told what the quorum says"),
+    fn recv_response(inputs: &Receiver<ModuleMessage>) -> QuorumResponse {
+        match inputs.recv_timeout(TIMEOUT) {
+            Ok(ModuleMessage::Quorum(response, _)) => response,
+            _ => panic!("no quorum response was delivered"),
         }
     }
 
     #[test]
-    fn who_begins_is_answered_at_once_and_alone() {
-        let (asked, was_asked) = unbounded();
-        let (watch, thread) = start(LONG, move |sets| {
-            asked.send(sets.to_vec()).unwrap();
-            Ok(known(sets))
+    fn new_subscriber_is_queried_immediately_and_separately() {
+        let (query_tx, queries) = unbounded();
+        let (poller, thread) = start(NEVER, move |sets| {
+            query_tx.send(sets.to_vec()).unwrap();
+            Ok(known_responses(sets))
         });
-        let [(one, hears_one), (two, hears_two)] = [unbounded(), unbounded()];
-        for (set, inputs, hears) in [
-            (Uuid::from_u128(1), &one, &hears_one),
-            (Uuid::from_u128(2), &two, &hears_two),
+        let [(one, receiver_one), (two, receiver_two)] = [unbounded(), unbounded()];
+        for (set, inputs, receiver) in [
+            (Uuid::from_u128(1), &one, &receiver_one),
+            (Uuid::from_u128(2), &two, &receiver_two),
         ] {
-            assert_eq!(watch.want(set, inputs), None);
-            assert_eq!(told(hears), known(&[set])[0]);
-            assert_eq!(watch.want(set, inputs).unwrap().0, known(&[set])[0]);
-            assert_eq!(was_asked.recv().unwrap(), [set]);
+            assert_eq!(poller.subscribe(set, inputs), None);
+            assert_eq!(recv_response(receiver), known_responses(&[set])[0]);
+            assert_eq!(
+                poller.subscribe(set, inputs).unwrap().0,
+                known_responses(&[set])[0]
+            );
+            assert_eq!(queries.recv().unwrap(), [set]);
         }
-        drop(watch);
+        drop(poller);
         thread.join().unwrap();
         assert!(
-            was_asked.try_recv().is_err()
-                && hears_one.try_recv().is_err()
-                && hears_two.try_recv().is_err()
+            queries.try_recv().is_err()
+                && receiver_one.try_recv().is_err()
+                && receiver_two.try_recv().is_err()
         );
     }
 
     #[test]
-    fn each_pulse_asks_for_all_and_forgets_the_silent() {
-        let (asked, was_asked) = unbounded();
-        let (watch, thread) = start(Duration::from_millis(5), move |sets| {
-            asked.send(sets.to_vec()).unwrap();
-            Ok(known(sets))
+    fn periodic_poll_covers_all_sets_and_expires_subscriptions() {
+        let (query_tx, queries) = unbounded();
+        let (poller, thread) = start(Duration::from_millis(5), move |sets| {
+            query_tx.send(sets.to_vec()).unwrap();
+            Ok(known_responses(sets))
         });
-        let (inputs, hears) = unbounded();
-        let sets: Vec<Uuid> = (1..=SETS as u128 + 1).map(Uuid::from_u128).collect();
-        sets.iter().for_each(|set| drop(watch.want(*set, &inputs)));
-        // Split at the bound, nobody is left out.
-        let all: Vec<QuorumNews> = sets.iter().map(|_| told(&hears)).collect();
-        assert!(known(&sets).iter().all(|answer| all.contains(answer)));
+        let (inputs, receiver) = unbounded();
+        let sets: Vec<Uuid> = (1..=MAX_SETS_PER_QUERY as u128 + 1)
+            .map(Uuid::from_u128)
+            .collect();
+        sets.iter()
+            .for_each(|set| drop(poller.subscribe(*set, &inputs)));
+        // The sets are split into batches, and none is omitted.
+        let all: Vec<QuorumResponse> = sets.iter().map(|_| recv_response(&receiver)).collect();
         assert!(
-            was_asked
+            known_responses(&sets)
+                .iter()
+                .all(|response| all.contains(response))
+        );
+        assert!(
+            queries
                 .iter()
                 .take(3)
-                .all(|sets: Vec<Uuid>| sets.len() <= SETS)
+                .all(|sets: Vec<Uuid>| sets.len() <= MAX_SETS_PER_QUERY)
         );
-        let begun = Instant::now();
-        while !watch.subscriptions.lock().is_empty() {
-            assert!(begun.elapsed() < SOON, "the silent are not forgotten");
+        let started = Instant::now();
+        while !poller.subscriptions.lock().is_empty() {
+            assert!(
+                started.elapsed() < TIMEOUT,
+                "the subscriptions did not expire"
+            );
             std::thread::yield_now();
         }
-        drop(watch);
+        drop(poller);
         thread.join().unwrap();
     }
 
     #[test]
-    fn only_news_are_told_and_silence_is_asked_again() {
-        let (say, said) = unbounded::<Option<u128>>();
-        let (watch, thread) = start(Duration::from_millis(5), move |sets| {
+    fn only_changes_are_delivered_and_failures_are_retried() {
+        let (script_tx, script_rx) = unbounded::<Option<u128>>();
+        let (poller, thread) = start(Duration::from_millis(5), move |sets| {
             if sets.is_empty() {
                 return Ok(Vec::new());
             }
-            said.recv()
+            script_rx
+                .recv()
                 .unwrap_or(None)
-                .map(|number| known(&vec![Uuid::from_u128(number); sets.len()]))
+                .map(|number| known_responses(&vec![Uuid::from_u128(number); sets.len()]))
                 .ok_or_else(String::new)
         });
-        let (inputs, hears) = unbounded();
-        for answer in [None, None, Some(1), Some(1), None, Some(2)] {
-            say.send(answer).unwrap();
+        let (inputs, receiver) = unbounded();
+        for response in [None, None, Some(1), Some(1), None, Some(2)] {
+            script_tx.send(response).unwrap();
         }
-        let begun = Instant::now();
-        while hears.len() < 2 {
-            assert!(begun.elapsed() < SOON, "not told");
-            watch.want(Uuid::from_u128(9), &inputs);
+        let started = Instant::now();
+        while receiver.len() < 2 {
+            assert!(started.elapsed() < TIMEOUT, "no update was delivered");
+            poller.subscribe(Uuid::from_u128(9), &inputs);
             std::thread::yield_now();
         }
         assert_eq!(
-            [told(&hears), told(&hears)],
+            [recv_response(&receiver), recv_response(&receiver)],
             [
-                &known(&[Uuid::from_u128(1)])[..],
-                &known(&[Uuid::from_u128(2)])
+                &known_responses(&[Uuid::from_u128(1)])[..],
+                &known_responses(&[Uuid::from_u128(2)])
             ]
             .concat()[..]
         );
-        drop((watch, say));
+        drop((poller, script_tx));
         thread.join().unwrap();
-        assert!(hears.is_empty());
+        assert!(receiver.is_empty());
     }
 }

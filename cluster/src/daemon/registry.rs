@@ -1,11 +1,11 @@
-//! The modules of this node: loaded, started, told, ended.
+//! Loads, starts, reloads and stops the modules of this node.
 
-use super::mailbox::{Mail, Snapshot};
+use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::mirror::{self, Mirror};
-use super::node::{Handle, Node};
+use super::node::{ModuleHandle, Node};
 use super::standalone;
 use crate::config::{self, Boot, Module, ModuleKind};
-use crate::engine::{Engine, Home};
+use crate::engine::{Engine, EnginePaths};
 use crate::failover::{Command, Readiness};
 use crate::module::unit_guard::DropIns;
 use crossbeam::channel::bounded;
@@ -16,55 +16,57 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vip::manager::Event as AddressEvent;
 
-/// Modules of which this node leads the engine, left by an earlier daemon: their addresses stay.
-pub fn led_here(home: &Home) -> BTreeSet<String> {
-    let living = fsrepl::node::control::list(&home.run);
-    living
+/// Returns the modules whose engine, started by an earlier daemon, is running as primary. Their
+/// virtual IPs must stay.
+pub fn local_primaries(home: &EnginePaths) -> BTreeSet<String> {
+    let running = fsrepl::node::control::list(&home.run);
+    running
         .into_iter()
-        .filter(|name| Engine::leads(home, name))
+        .filter(|name| Engine::is_running_as_primary(home, name))
         .collect()
 }
 
-/// Digests of the modules' folders as they are now, or were this long ago: every change of state tells them, and a failover
-/// of many modules has better things to do than to read all folders each time.
-const DIGESTS_FRESH: Duration = Duration::from_secs(5);
+/// How long the digests of the module directories are cached. They are sent with every state
+/// change, and a failover of many modules must not reread all directories each time.
+const DIGEST_CACHE_TTL: Duration = Duration::from_secs(5);
 
-/// Digests of the modules' folders.
+/// Returns a function that yields the cached digests of the module directories.
 pub fn digests(config: &Path) -> Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync> {
     let config = config.to_owned();
-    let known: Mutex<Option<(Instant, BTreeMap<String, String>)>> = Mutex::default();
+    let cache: Mutex<Option<(Instant, BTreeMap<String, String>)>> = Mutex::default();
     Arc::new(move || {
-        let mut known = known.lock();
-        if let Some((at, digests)) = &*known
-            && at.elapsed() < DIGESTS_FRESH
+        let mut cache = cache.lock();
+        if let Some((at, digests)) = &*cache
+            && at.elapsed() < DIGEST_CACHE_TTL
         {
             return digests.clone();
         }
         let names = config::load::module_names(&config).unwrap_or_default();
         let digest = |name: String| {
-            let digest = config::load::folder_digest(&config.join("modules").join(&name)).ok()?;
+            let digest = config::load::module_digest(&config.join("modules").join(&name)).ok()?;
             Some((name, digest))
         };
         let digests: BTreeMap<String, String> = names.into_iter().filter_map(digest).collect();
-        *known = Some((Instant::now(), digests.clone()));
+        *cache = Some((Instant::now(), digests.clone()));
         digests
     })
 }
 
-/// Loads and starts all modules that run on this node; what cannot be used is said, and the others run.
+/// Loads and starts all modules of this node. A module that fails to load is logged and skipped.
 pub fn start_all(node: &Arc<Node>) {
     let names = match config::load::module_names(&node.config) {
         Ok(names) => names,
-        Err(problem) => return tracing::error!(%problem, "the modules cannot be listed"),
+        Err(problem) => return tracing::error!(%problem, "failed to list the modules"),
     };
     remove_drop_ins(node, |module| !names.iter().any(|name| name == module));
-    let not_loaded =
-        |name: &str, why: &str| tracing::error!(module = name, why, "the module is not loaded");
+    let not_loaded = |name: &str, reason: &str| {
+        tracing::error!(module = name, reason, "failed to load the module")
+    };
     let mut modules = Vec::new();
     for name in names {
         match config::load_module(&node.config, &name, &node.cluster) {
             Ok(module) => modules.push(module),
-            Err(problems) => not_loaded(&name, &words(&problems)),
+            Err(problems) => not_loaded(&name, &join_problems(&problems)),
         }
     }
     if modules.iter().any(|module| module.kind == ModuleKind::Farm) {
@@ -72,84 +74,86 @@ pub fn start_all(node: &Arc<Node>) {
     }
     for module in modules {
         let name = module.name.clone();
-        if let Err(why) = start(node, module) {
-            not_loaded(&name, &why);
+        if let Err(reason) = start(node, module) {
+            not_loaded(&name, &reason);
         }
     }
 }
 
-/// Rules that a killed daemon left would go on sharing traffic with servers that nobody watches.
+/// Removes farm rules left by a killed daemon. They would keep sharing traffic with servers that
+/// are no longer monitored.
 fn remove_stale_rules() {
     match vip::farm::filter::remove_stale("nft", &[]) {
         Ok(removed) if removed.is_empty() => {}
-        Ok(removed) => tracing::warn!(
-            ?removed,
-            "rules of a farm that a dead daemon left were removed"
-        ),
-        Err(why) => {
-            tracing::warn!(%why, "whether a dead daemon left rules of a farm cannot be seen")
+        Ok(removed) => tracing::warn!(?removed, "removed farm rules left by a previous daemon"),
+        Err(err) => {
+            tracing::warn!(%err, "failed to check for farm rules left by a previous daemon")
         }
     }
 }
 
 /// Removes the systemd drop-ins of modules that are no longer mirrors on this node.
 fn remove_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
-    if let Some(drop_ins) = DropIns::of_node(&node.config, &node.home.state, &node.home.run)
+    if let Some(drop_ins) = DropIns::of_node(&node.config, &node.paths.state, &node.paths.run)
         && let Err(err) = drop_ins.remove(is_selected)
     {
         tracing::warn!(%err, "failed to remove the systemd drop-ins of a removed module");
     }
 }
 
-/// Starts the thread of a module that was loaded, if it runs on this node.
+/// Starts the thread of a loaded module, if the module runs on this node.
 pub fn start(node: &Arc<Node>, module: Module) -> Result<(), String> {
-    if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.me) {
+    if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.local_id) {
         remove_drop_ins(node, |name| name == module.name);
     }
-    if !module.nodes.contains(&node.me) {
+    if !module.nodes.contains(&node.local_id) {
         return Ok(());
     }
     let module = Arc::new(module);
     let name = module.name.as_str();
-    let (inputs, taken) = bounded(mirror::INPUTS);
+    let (inputs, receiver) = bounded(mirror::MAILBOX_CAPACITY);
     let kind = match module.kind {
         ModuleKind::Mirror => "mirror",
         ModuleKind::Farm => "farm",
         ModuleKind::Service => "service",
     };
-    let stopped = Snapshot::plain(kind, "STOP", Readiness::NotReady, "stopped", "stopped");
+    let stopped =
+        ModuleSnapshot::without_replica(kind, "STOP", Readiness::NotReady, "stopped", "stopped");
     let desired = node.status_store.add(node.name(), name, stopped);
-    let handle = Handle {
+    let handle = ModuleHandle {
         module: module.clone(),
         inputs: inputs.clone(),
     };
-    // Before its thread: what comes from the other nodes finds it.
+    // Register the module before its thread starts, so that messages from other nodes find it.
     node.modules.write().insert(name.to_owned(), handle);
     let spawn = std::thread::Builder::new().name(format!("m-{name}"));
     match module.kind {
         ModuleKind::Mirror => {
             let mirror =
-                Mirror::new(node, &module, inputs.clone()).map_err(|why| why.to_string())?;
+                Mirror::new(node, &module, inputs.clone()).map_err(|err| err.to_string())?;
             spawn
-                .spawn(move || mirror.run(&taken))
-                .map_err(|why| why.to_string())?;
+                .spawn(move || mirror.run(&receiver))
+                .map_err(|err| err.to_string())?;
         }
         ModuleKind::Farm | ModuleKind::Service => {
             let standalone = standalone::Standalone::new(node, &module, inputs.clone())
-                .map_err(|why| why.to_string())?;
+                .map_err(|err| err.to_string())?;
             spawn
-                .spawn(move || standalone.run(&taken))
-                .map_err(|why| why.to_string())?;
+                .spawn(move || standalone.run(&receiver))
+                .map_err(|err| err.to_string())?;
         }
     }
-    if let Some(words) = node.replaced.words() {
-        let _ = inputs.send(Mail::Replaced(words));
+    if let Some(message) = node.replaced.message() {
+        let _ = inputs.send(ModuleMessage::Replaced(message));
     }
-    let _ = inputs.send(Mail::Checks(desired.checks));
-    greet(node, name, &module);
+    let _ = inputs.send(ModuleMessage::Checks(desired.checks));
+    send_peer_state(node, name, &module);
     let (reply, _) = bounded(1);
     if !desired.fails_over(&module) {
-        let _ = inputs.send(Mail::Command(Command::Failover(false), reply.clone()));
+        let _ = inputs.send(ModuleMessage::Command(
+            Command::Failover(false),
+            reply.clone(),
+        ));
     }
     let starts = match module.boot {
         Boot::On => true,
@@ -157,92 +161,100 @@ pub fn start(node: &Arc<Node>, module: Module) -> Result<(), String> {
         Boot::Last => desired.started,
     };
     if starts {
-        let _ = inputs.send(Mail::Command(Command::Start, reply));
+        let _ = inputs.send(ModuleMessage::Command(Command::Start, reply));
     }
     Ok(())
 }
 
-/// What is known already of the other node.
-fn greet(node: &Node, name: &str, module: &Module) {
+/// Sends the known state of the peer to a module that has just started.
+fn send_peer_state(node: &Node, name: &str, module: &Module) {
     let Some(handle) = node.module(name) else {
         return;
     };
-    let Some(peer) = handle.peer_of(node.me) else {
+    let Some(peer) = handle.peer_of(node.local_id) else {
         return;
     };
-    node.greet(peer, &handle.inputs);
-    if let Some(facts) = node.status_store.other(peer).and_then(|other| {
+    node.replay_peer_state(peer, &handle.inputs);
+    if let Some(advertised) = node.status_store.remote_status(peer).and_then(|other| {
         other
             .modules
             .get(&module.name)
             .and_then(|shown| shown.facts.clone())
     }) {
-        let _ = handle.inputs.send(Mail::Peer(Box::new(facts)));
+        let _ = handle
+            .inputs
+            .send(ModuleMessage::Peer(Box::new(advertised)));
     }
 }
 
-/// A module's file has changed: what can be is taken in at once. What is to be said of each change.
-pub fn refresh(node: &Arc<Node>, handle: &Handle, module: Module) -> Vec<String> {
+/// Applies a changed module configuration as far as possible. Returns one message per change.
+pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) -> Vec<String> {
     let changes = config::reload::changes(&handle.module, &module);
     let name = module.name.clone();
     if changes.is_empty() {
         if module.digest == handle.module.digest {
             return Vec::new();
         }
-        // Else the other node, once its daemon starts anew, takes this one for running other files.
+        // Update the digest. Otherwise the peer would conclude, after its daemon restarts, that
+        // this node runs different files.
         let module = Arc::new(Module {
             digest: module.digest,
             ..(*handle.module).clone()
         });
         node.modules.write().insert(
             name,
-            Handle {
+            ModuleHandle {
                 module: module.clone(),
                 inputs: handle.inputs.clone(),
             },
         );
-        let _ = handle.inputs.send(Mail::Files(module));
-        return vec!["files changed, and no setting: a script is read when it is run next".into()];
+        let _ = handle
+            .inputs
+            .send(ModuleMessage::ConfigFilesChanged(module));
+        return vec![
+            "files changed, but no settings; scripts are read the next time they run".into(),
+        ];
     }
-    // A thread begins anew with the new file where nothing runs that could notice.
+    // A stopped module can safely restart its thread with the new configuration.
     if node
         .status_store
-        .own(&name)
+        .local_snapshot(&name)
         .is_some_and(|shown| shown.state == "STOP")
     {
-        let _ = handle.inputs.send(Mail::End);
+        let _ = handle.inputs.send(ModuleMessage::Shutdown);
         return match start(node, module) {
             Ok(()) => changes.iter().map(ToString::to_string).collect(),
-            Err(why) => vec![format!("cannot be loaded: {why}")],
+            Err(reason) => vec![format!("cannot be loaded: {reason}")],
         };
     }
     changes
         .into_iter()
         .map(|change| {
-            format!("{}: not in effect yet; taken in when the module is stopped here and `understudy reload` is said again", change.key)
+            format!("{}: not in effect yet; stop the module on this node and run `understudy reload` again", change.key)
         })
         .collect()
 }
 
-/// A module's folder is gone.
-pub fn retire(node: &Node, name: &str) -> String {
+/// Removes a module whose directory no longer exists, if it is stopped. Returns a message for the
+/// operator.
+pub fn remove_module(node: &Node, name: &str) -> String {
     let stopped = node
         .status_store
-        .own(name)
+        .local_snapshot(name)
         .is_none_or(|shown| shown.state == "STOP");
     if !stopped {
-        return "removed, but it still runs here: stop it, then reload again".into();
+        return "removed, but still running on this node; stop it, then reload again".into();
     }
     if let Some(handle) = node.modules.write().remove(name) {
-        let _ = handle.inputs.send(Mail::End);
+        let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
     node.status_store.remove(name);
     remove_drop_ins(node, |module| module == name);
     "removed".into()
 }
 
-/// All problems in one line.
-pub fn words(problems: &[config::Problem]) -> String {
+/// Joins all problems into one line.
+pub fn join_problems(problems: &[config::Problem]) -> String {
     problems
         .iter()
         .map(ToString::to_string)
@@ -250,19 +262,19 @@ pub fn words(problems: &[config::Problem]) -> String {
         .join("; ")
 }
 
-/// The threads end; what runs stays.
-pub fn end_all(node: &Node) {
+/// Stops the module threads. Applications and engines keep running.
+pub fn stop_threads(node: &Node) {
     for handle in node.modules.read().values() {
-        let _ = handle.inputs.send(Mail::End);
+        let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
-    // What is being written at this moment is finished.
+    // Allow writes in progress to finish.
     std::thread::sleep(Duration::from_millis(50));
 }
 
-/// Something happened to a virtual address.
-pub fn address_event(node: &Node, event: &AddressEvent) {
+/// Logs an event of a virtual IP and forwards a loss to its module if that requires a failover.
+pub fn handle_address_event(node: &Node, event: &AddressEvent) {
     match event {
-        AddressEvent::RivalSeen {
+        AddressEvent::ConflictDetected {
             module,
             ip,
             interface,
@@ -271,43 +283,46 @@ pub fn address_event(node: &Node, event: &AddressEvent) {
         } => {
             node.status_store.note(
                 module,
-                &format!("{ip} is claimed by {mac} on {interface} as well"),
+                &format!("{ip} is also claimed by {mac} on {interface}"),
                 "address_rival",
             );
         }
         AddressEvent::Lost(held) => {
-            let why = held
+            let cause = held
                 .lost
                 .map_or_else(String::new, |reason| reason.to_string());
             node.status_store.note(
                 &held.module,
-                &format!("{} on {} is lost: {why}", held.ip, held.interface),
+                &format!("{} on {} was lost: {cause}", held.ip, held.interface),
                 "address_lost",
             );
             let Some(handle) = node.module(&held.module) else {
                 return;
             };
             let fails = |address: &config::VirtualIp| {
-                address.address == held.ip && address.on_loss == config::LostAddress::Failover
+                address.address == held.ip && address.on_loss == config::AddressLossPolicy::Failover
             };
             if handle.module.virtual_ips.iter().any(fails) {
                 let _ = handle
                     .inputs
-                    .send(Mail::AddressLost(format!("address {}", held.ip)));
+                    .send(ModuleMessage::AddressLost(format!("address {}", held.ip)));
             }
         }
         AddressEvent::Restored(held) => {
             node.status_store.note(
                 &held.module,
-                &format!("{} on {} was put back", held.ip, held.interface),
+                &format!("{} on {} was restored", held.ip, held.interface),
                 "address_restored",
             );
         }
-        AddressEvent::RestoreFailed { held, why } => {
+        AddressEvent::RestoreFailed {
+            held,
+            reason: cause,
+        } => {
             node.status_store.note(
                 &held.module,
                 &format!(
-                    "{} cannot be put back on {}: {why}",
+                    "failed to restore {} on {}: {cause}",
                     held.ip, held.interface
                 ),
                 "address_lost",
@@ -315,11 +330,11 @@ pub fn address_event(node: &Node, event: &AddressEvent) {
         }
         AddressEvent::Released {
             held,
-            reset: Some(Err(why)),
+            reset: Some(Err(cause)),
         } => {
             node.status_store.note(
                 &held.module,
-                &format!("connections to {} could not be reset: {why}", held.ip),
+                &format!("failed to reset the connections to {}: {cause}", held.ip),
                 "reset_failed",
             );
         }
@@ -327,9 +342,9 @@ pub fn address_event(node: &Node, event: &AddressEvent) {
     }
 }
 
-/// Modules that depend on others are told whether those serve here.
-pub fn look_at_dependencies(node: &Node) {
-    let handles: Vec<Handle> = node
+/// Informs each module whether the modules that it depends on are serving on this node.
+pub fn check_dependencies(node: &Node) {
+    let handles: Vec<ModuleHandle> = node
         .modules
         .read()
         .values()
@@ -339,7 +354,7 @@ pub fn look_at_dependencies(node: &Node) {
     for handle in handles {
         let serves = |name: &&String| {
             node.status_store
-                .own(name)
+                .local_snapshot(name)
                 .is_some_and(|shown| shown.serves)
         };
         let missing = handle
@@ -348,6 +363,8 @@ pub fn look_at_dependencies(node: &Node) {
             .iter()
             .find(|name| !serves(name))
             .cloned();
-        let _ = handle.inputs.send(Mail::Depends(missing));
+        let _ = handle
+            .inputs
+            .send(ModuleMessage::MissingDependency(missing));
     }
 }

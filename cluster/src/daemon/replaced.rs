@@ -1,5 +1,8 @@
-//! Another server was put in this one's place. Nothing is served here from then on, whoever can be reached: what was told is
-//! on the disk, and holds until the configuration here names this server (`understudy node replace` on another node).
+//! Records that this server has been replaced by another one.
+//!
+//! A replaced server serves nothing, regardless of which nodes it can reach. The record is durable
+//! and applies until the local configuration names this server again (`understudy node replace` on
+//! another node).
 
 use crate::config::Cluster;
 use crate::net;
@@ -8,53 +11,55 @@ use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// In the state directory: the number of the server that counts.
+/// The file in the state directory that holds the serial number of the current server.
 const FILE: &str = "replaced";
 
-/// What this server was told.
+/// The persistent notice that this server has been replaced.
 pub struct ReplacedNotice {
     file: PathBuf,
-    words: Mutex<Option<String>>,
+    message: Mutex<Option<String>>,
 }
 
 impl ReplacedNotice {
-    /// What was told before. A configuration that names this server, or a later one, ends it.
+    /// Loads the notice. It is discarded if the configuration has the same or a higher serial
+    /// number for this node.
     pub fn load(state: &Path, cluster: &Cluster, me: NodeId) -> io::Result<ReplacedNotice> {
         let file = state.join(FILE);
-        let told: Option<u32> = match std::fs::read_to_string(&file) {
-            // What cannot be read was told all the same.
+        let recorded: Option<u32> = match std::fs::read_to_string(&file) {
+            // An unparsable file still means that this server was replaced.
             Ok(text) => Some(text.trim().parse().unwrap_or(u32::MAX)),
-            Err(why) if why.kind() == io::ErrorKind::NotFound => None,
-            Err(why) => {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => None,
+            Err(err) => {
                 return Err(io::Error::new(
-                    why.kind(),
-                    format!("{}: {why}", file.display()),
+                    err.kind(),
+                    format!("{}: {err}", file.display()),
                 ));
             }
         };
-        let own = cluster.serial_of(me);
-        let told = told.filter(|&serial| serial > own);
-        if told.is_none() {
+        let local_serial = cluster.serial_of(me);
+        let recorded = recorded.filter(|&serial| serial > local_serial);
+        if recorded.is_none() {
             let _ = std::fs::remove_file(&file);
         }
-        let words = told.map(|serial| net::replaced(cluster.name_of(me), serial));
+        let message = recorded.map(|serial| net::replaced_message(cluster.name_of(me), serial));
         Ok(ReplacedNotice {
             file,
-            words: Mutex::new(words),
+            message: Mutex::new(message),
         })
     }
 
-    /// What the operator is told; none: this server is the node's.
-    pub fn words(&self) -> Option<String> {
-        self.words.lock().clone()
+    /// Returns the message for the operator, or `None` if this server has not been replaced.
+    pub fn message(&self) -> Option<String> {
+        self.message.lock().clone()
     }
 
-    /// Another node says so.
-    pub fn keep(&self, serial: u32, words: &str) {
-        if let Err(why) = durable::renew(&self.file, format!("{serial}\n").as_bytes()) {
-            tracing::error!(%why, "that this server was replaced cannot be kept: after a restart it has to be told again");
+    /// Records a replacement that another node has reported.
+    pub fn record(&self, serial: u32, message: &str) {
+        if let Err(err) = durable::replace_using_spare(&self.file, format!("{serial}\n").as_bytes())
+        {
+            tracing::error!(%err, "failed to record that this server was replaced; after a restart, another node must report it again");
         }
-        *self.words.lock() = Some(words.to_owned());
+        *self.message.lock() = Some(message.to_owned());
     }
 }
 
@@ -63,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_told_holds_until_the_configuration_names_this_server() {
+    fn notice_persists_until_the_configuration_names_this_server() {
         let state = tempfile::tempdir().unwrap();
         let node = |number: u8| {
             format!("[[node]]\nname = \"node{number}\"\naddresses = [\"10.0.0.{number}\"]\n")
@@ -81,20 +86,20 @@ mod tests {
         let me = NodeId(1);
         let load = |cluster: &Cluster| ReplacedNotice::load(state.path(), cluster, me).unwrap();
         let replaced = load(&cluster);
-        assert_eq!(replaced.words(), None);
-        replaced.keep(1_764_261_836, "words");
-        assert_eq!(replaced.words().as_deref(), Some("words"));
-        let again = load(&cluster).words().unwrap();
+        assert_eq!(replaced.message(), None);
+        replaced.record(1_764_261_836, "words");
+        assert_eq!(replaced.message().as_deref(), Some("words"));
+        let again = load(&cluster).message().unwrap();
         assert!(
             again.contains("replaced as node node2 on 2025-11-27T16:43:56Z"),
             "{again}"
         );
         std::fs::write(state.path().join(FILE), "rubbish").unwrap();
-        assert!(load(&cluster).words().is_some());
-        replaced.keep(1_764_261_836, "words");
+        assert!(load(&cluster).message().is_some());
+        replaced.record(1_764_261_836, "words");
         cluster.nodes[1].serial = 1_764_261_836;
-        assert_eq!(load(&cluster).words(), None);
+        assert_eq!(load(&cluster).message(), None);
         cluster.nodes[1].serial = 0;
-        assert_eq!(load(&cluster).words(), None, "it was ended");
+        assert_eq!(load(&cluster).message(), None, "the notice was removed");
     }
 }

@@ -1,12 +1,13 @@
-//! What comes in from the other nodes: what they ask and tell, and what the heartbeats bring, carried to whom it concerns.
+//! Dispatches the requests of other nodes and the heartbeat events to the modules that they
+//! concern.
 
-use super::mailbox::{Mail, Shown};
-use super::node::{HeartbeatNews, Node};
+use super::mailbox::{ModuleMessage, PeerStatus};
+use super::node::{Node, PeerUpdate};
 use super::operator;
 use super::status_store::RemoteStatus;
 use crate::NodeId;
 use crate::heartbeat::{PeerChange, Presence};
-use crate::net::beats::BeatEvent;
+use crate::net::heartbeats::HeartbeatEvent;
 use crate::net::{self, Caller, Message};
 use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
 use fsrepl::node::control;
@@ -15,17 +16,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Longest that a consent takes: a session has to end, and the disk has to have it.
-const CONSENT: Duration = Duration::from_secs(25);
+/// Timeout for giving consent, which requires closing a session and writing to disk.
+const CONSENT_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Answers one request.
-pub fn answer(node: &Arc<Node>, caller: &Caller, bytes: &[u8]) -> Vec<u8> {
-    Message::answer(bytes, |message| one(node, caller, message))
+/// Handles one encoded request and returns the encoded response.
+pub fn handle_request(node: &Arc<Node>, caller: &Caller, bytes: &[u8]) -> Vec<u8> {
+    Message::respond(bytes, |message| handle_message(node, caller, message))
 }
 
-fn one(node: &Arc<Node>, caller: &Caller, message: Message) -> Message {
+fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Message {
     match message {
-        Message::Ask { module, question } => {
+        Message::ConsentRequest {
+            module,
+            request: consent_request,
+        } => {
             let unknown = || {
                 Message::error(
                     "unknown_module",
@@ -35,32 +39,39 @@ fn one(node: &Arc<Node>, caller: &Caller, message: Message) -> Message {
             let Some(handle) = node.module(&module) else {
                 return unknown();
             };
-            // The word of a server that does not count is no consent.
-            if let Some(words) = node.replaced.words() {
-                return Message::error("replaced", words);
+            // A replaced server must not give consent.
+            if let Some(text) = node.replaced.message() {
+                return Message::error("replaced", text);
             }
-            let next = question.next;
-            let (sender, answered) = bounded(1);
-            let _ = handle
-                .inputs
-                .send(Mail::Question(Box::new(question), sender));
-            match answered.recv_timeout(CONSENT) {
-                Ok(Some(answer)) => Message::Answer { next, answer },
-                _ => Message::error("not_now", "the question cannot be answered now"),
+            let next = consent_request.next;
+            let (sender, receiver) = bounded(1);
+            let _ = handle.inputs.send(ModuleMessage::PeerRequest(
+                Box::new(consent_request),
+                sender,
+            ));
+            match receiver.recv_timeout(CONSENT_TIMEOUT) {
+                Ok(Some(response)) => Message::ConsentResponse {
+                    next,
+                    answer: response,
+                },
+                _ => Message::error("not_now", "the request cannot be handled now"),
             }
         }
-        Message::Word {
+        Message::Lease {
             module,
             generation,
             session,
-            word,
+            message: lease_message,
         } => {
             if let Some(handle) = node.module(&module) {
-                let _ = handle.inputs.send(Mail::Word(generation, session, word));
+                let _ =
+                    handle
+                        .inputs
+                        .send(ModuleMessage::Lease(generation, session, lease_message));
             }
             Message::Done
         }
-        Message::Facts {
+        Message::AdvertisedState {
             program,
             config_digest,
             modules,
@@ -68,28 +79,28 @@ fn one(node: &Arc<Node>, caller: &Caller, message: Message) -> Message {
             ..
         } => {
             if let Some(from) = caller.node {
-                take_facts(node, from, program, config_digest, &modules, digests);
+                store_advertised_state(node, from, program, config_digest, &modules, digests);
             }
             Message::Done
         }
         Message::Operator { verb, args } => {
             let args: Value = serde_json::from_str(&args).unwrap_or_default();
-            let asked = control::parse(json!({ "verb": verb, "args": args }));
-            match asked.and_then(|request| operator::here(node, request)) {
+            let parsed = control::parse(json!({ "verb": verb, "args": args }));
+            match parsed.and_then(|request| operator::handle_local(node, request)) {
                 Ok(value) => Message::Result(value.to_string()),
                 Err(failure) => Message::Failure {
                     exit: failure.kind.exit_code(),
-                    what: failure.what,
-                    why: failure.why,
-                    cure: failure.cure,
+                    operation: failure.operation,
+                    reason: failure.reason,
+                    hint: failure.hint,
                 },
             }
         }
-        _ => Message::error("no_request", "that is an answer, not a request"),
+        _ => Message::error("no_request", "expected a request, but received a response"),
     }
 }
 
-fn take_facts(
+fn store_advertised_state(
     node: &Node,
     from: crate::NodeId,
     version: String,
@@ -99,17 +110,19 @@ fn take_facts(
 ) {
     let mut shown = BTreeMap::new();
     for (name, text) in modules {
-        let Ok(one) = serde_json::from_str::<Shown>(text) else {
+        let Ok(status) = serde_json::from_str::<PeerStatus>(text) else {
             continue;
         };
-        if let (Some(facts), Some(handle)) = (&one.facts, node.module(name))
-            && handle.peer_of(node.me) == Some(from)
+        if let (Some(advertised), Some(handle)) = (&status.facts, node.module(name))
+            && handle.peer_of(node.local_id) == Some(from)
         {
-            let _ = handle.inputs.send(Mail::Peer(Box::new(facts.clone())));
+            let _ = handle
+                .inputs
+                .send(ModuleMessage::Peer(Box::new(advertised.clone())));
         }
-        shown.insert(name.clone(), one);
+        shown.insert(name.clone(), status);
     }
-    node.status_store.heard(
+    node.status_store.set_remote_status(
         from,
         RemoteStatus {
             at: Instant::now(),
@@ -121,109 +134,121 @@ fn take_facts(
     );
 }
 
-/// Between looks at dependencies.
-const LOOK: Duration = Duration::from_millis(500);
+/// The interval between dependency checks.
+const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Starts the threads that carry. They end with the process.
-pub fn carry(node: &Arc<Node>, happened: Receiver<BeatEvent>) -> std::io::Result<()> {
-    let carrying = node.clone();
+/// Starts the thread that dispatches heartbeat events. It runs until the process exits.
+pub fn spawn_event_dispatcher(
+    node: &Arc<Node>,
+    events: Receiver<HeartbeatEvent>,
+) -> std::io::Result<()> {
+    let shared_node = node.clone();
     std::thread::Builder::new()
         .name("events".into())
         .spawn(move || {
             loop {
-                match happened.recv_timeout(LOOK) {
-                    Ok(event) => heartbeat(&carrying, event),
+                match events.recv_timeout(DEPENDENCY_POLL_INTERVAL) {
+                    Ok(event) => handle_heartbeat_event(&shared_node, event),
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
-                super::registry::look_at_dependencies(&carrying);
+                super::registry::check_dependencies(&shared_node);
             }
         })?;
     Ok(())
 }
 
-fn heartbeat(node: &Node, event: BeatEvent) {
+fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
     match event {
-        BeatEvent::Change { node: peer, change } => {
+        HeartbeatEvent::Change { node: peer, change } => {
             let name = node.cluster.name_of(peer);
             match change {
                 PeerChange::Presence(presence) => {
-                    tracing::info!(peer = name, ?presence, "the other node");
+                    tracing::info!(peer = name, ?presence, "peer reachability changed");
                     let links = node
-                        .beats
+                        .heartbeats
                         .get()
                         .map(|beats| beats.links(peer))
                         .unwrap_or_default();
-                    // Of one that was never heard nobody knows since when.
+                    // The start of the silence is unknown for a node that was never reachable.
                     let silence = links
                         .iter()
                         .map(|link| link.silence)
                         .min()
-                        .filter(|_| node.status_store.other(peer).is_some());
+                        .filter(|_| node.status_store.remote_status(peer).is_some());
                     let since = silence
                         .and_then(|silence| std::time::SystemTime::now().checked_sub(silence));
-                    node.status_store
-                        .silent(peer, since.filter(|_| presence != Presence::Heard));
-                    node.tell_heard(peer, HeartbeatNews::Presence(presence));
-                    if presence == Presence::Heard {
-                        node.console.tell.notify_one();
+                    node.status_store.set_unreachable_since(
+                        peer,
+                        since.filter(|_| presence != Presence::Reachable),
+                    );
+                    node.dispatch_heartbeat_event(peer, PeerUpdate::Presence(presence));
+                    if presence == Presence::Reachable {
+                        node.console.push_now.notify_one();
                     }
                 }
                 PeerChange::Link(network, state) => {
-                    tracing::info!(peer = name, network, ?state, "a network to the other node")
+                    tracing::info!(
+                        peer = name,
+                        network,
+                        ?state,
+                        "network path to the peer changed state"
+                    )
                 }
                 PeerChange::Restarted => {
-                    tracing::info!(peer = name, "its daemon has started anew");
-                    node.outboxes.forgotten(peer);
+                    tracing::info!(peer = name, "the peer's daemon has restarted");
+                    node.outboxes.resend_state(peer);
                 }
-                PeerChange::Rebooted => tracing::warn!(peer = name, "it has started anew"),
-                PeerChange::Facts(_) => {}
+                PeerChange::Rebooted => tracing::warn!(peer = name, "the peer has rebooted"),
+                PeerChange::StateVersion(_) => {}
             }
         }
-        BeatEvent::Steady { node: peer, steady } => {
-            node.tell_heard(peer, HeartbeatNews::Steady(steady))
+        HeartbeatEvent::Steady { node: peer, steady } => {
+            node.dispatch_heartbeat_event(peer, PeerUpdate::Steady(steady))
         }
-        BeatEvent::Stall(stall) => {
+        HeartbeatEvent::Stall(stall) => {
             tracing::warn!(
                 late_ms = stall.late.as_millis() as u64,
-                "this process did not run for a while: what it knows of others is old"
+                "this process was paused; its view of the other nodes is stale"
             );
         }
-        BeatEvent::Replaced { by, serial } => stand_down(node, by, serial),
-        BeatEvent::Stale { node: peer, serial } => returned(node, peer, serial),
-        BeatEvent::Farm { from, bytes } => super::standalone::farm_beat(node, from, &bytes),
+        HeartbeatEvent::Replaced { by, serial } => handle_local_replacement(node, by, serial),
+        HeartbeatEvent::Stale { node: peer, serial } => report_stale_server(node, peer, serial),
+        HeartbeatEvent::Farm { from, bytes } => {
+            super::standalone::dispatch_farm_datagram(node, from, &bytes)
+        }
     }
 }
 
-/// Another node says so: everything here stops serving.
-fn stand_down(node: &Node, by: NodeId, serial: u32) {
-    let words = net::replaced(node.name(), serial);
-    tracing::error!(by = node.cluster.name_of(by), "{words}");
-    node.replaced.keep(serial, &words);
+/// Stops serving all modules, because node `by` reports that this server was replaced.
+fn handle_local_replacement(node: &Node, by: NodeId, serial: u32) {
+    let text = net::replaced_message(node.name(), serial);
+    tracing::error!(by = node.cluster.name_of(by), "{text}");
+    node.replaced.record(serial, &text);
     for name in node.modules.read().keys() {
-        node.status_store.note(name, &words, "replaced");
+        node.status_store.note(name, &text, "replaced");
     }
-    node.tell_all(|| Mail::Replaced(words.clone()));
+    node.broadcast(|| ModuleMessage::Replaced(text.clone()));
 }
 
-/// The server that was replaced is there again.
-fn returned(node: &Node, of: NodeId, serial: u32) {
+/// Reports that a replaced server has reappeared.
+fn report_stale_server(node: &Node, of: NodeId, serial: u32) {
     let name = node.cluster.name_of(of);
-    let words = format!(
-        "the former server of {name} is there again and is refused: it was replaced on {}, and its data is not used",
+    let text = format!(
+        "the previous server of {name} has reappeared and is refused: it was replaced on {}, and its data is not used",
         net::serial_date(serial)
     );
-    let concerned: Vec<String> = node
+    let affected: Vec<String> = node
         .modules
         .read()
         .values()
         .filter(|handle| handle.module.nodes.contains(&of))
         .map(|handle| handle.module.name.clone())
         .collect();
-    if concerned.is_empty() {
-        tracing::warn!("{words}");
+    if affected.is_empty() {
+        tracing::warn!("{text}");
     }
-    concerned
+    affected
         .iter()
-        .for_each(|module| node.status_store.note(module, &words, "replaced_returned"));
+        .for_each(|module| node.status_store.note(module, &text, "replaced_returned"));
 }

@@ -1,12 +1,13 @@
-//! What is known of every module here and on the other nodes: for `status`, for the health answer, for the peers.
+//! The known state of every module on this node and on the others. It feeds `status`, the health
+//! endpoint and the state advertised to peers.
 
-use super::mailbox::{Shown, Snapshot, rfc3339};
+use super::mailbox::{ModuleSnapshot, PeerStatus, rfc3339};
 use crate::NodeId;
 use crate::api::status::Service;
 use crate::config::Module;
 use crate::durable;
-use crate::failover::{Command, Facts};
-use crate::module::events::{EventLog, Kind, LogEvent};
+use crate::failover::{AdvertisedState, Command};
+use crate::module::events::{EventKind, EventLog, LogEvent};
 use crate::module::output::{OutputLine, OutputSource};
 use fsrepl::node::options::Ack;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -18,35 +19,37 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Of the files of wishes.
+/// The schema version of the desired-state files.
 const SCHEMA: u64 = 1;
-/// A module's log is put aside at this size.
+/// The size in bytes at which a module's log is rotated.
 const LOG_BYTES: u64 = 4 << 20;
-/// Logs that are kept beside the current one.
-const LOGS: u32 = 4;
+/// The number of rotated logs that are kept.
+const ROTATED_LOGS: u32 = 4;
 
-/// What an operator wants of a module on this node; survives reboots.
+/// The operator's settings for a module on this node. They persist across reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredState {
-    /// Form of the file.
+    /// The schema version of the file.
     pub schema: u64,
     pub started: bool,
-    /// Automatic failover.
+    /// Whether automatic failover is enabled.
     pub failover: bool,
-    /// An operator has switched it on: it is so also where the secondary may lack something.
+    /// Whether an operator enabled failover explicitly. It then applies even if the secondary may
+    /// lack acknowledged writes.
     #[serde(default)]
-    pub failover_asked: bool,
-    /// Checks run.
+    #[serde(rename = "failover_asked")]
+    pub failover_explicit: bool,
+    /// Whether checks are enabled.
     pub checks: bool,
-    /// A farm's server is drained.
+    /// Whether this farm server is drained.
     #[serde(default)]
     pub drained: bool,
-    /// A directory that nothing runs on is covered.
-    #[serde(default = "yes")]
+    /// Whether the directories of a stopped module are covered by guard mounts.
+    #[serde(default = "default_true")]
     pub guard: bool,
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 
@@ -56,7 +59,7 @@ impl Default for DesiredState {
             schema: SCHEMA,
             started: false,
             failover: true,
-            failover_asked: false,
+            failover_explicit: false,
             checks: true,
             drained: false,
             guard: true,
@@ -65,72 +68,75 @@ impl Default for DesiredState {
 }
 
 impl DesiredState {
-    /// Whether `module` moves by itself.
+    /// Returns true if `module` fails over automatically.
     pub fn fails_over(&self, module: &Module) -> bool {
-        self.failover && (self.failover_asked || module.ack != Ack::Async)
+        self.failover && (self.failover_explicit || module.ack != Ack::Async)
     }
 }
 
 struct ModuleEntry {
-    shown: Shown,
+    status: PeerStatus,
     desired: DesiredState,
     log: Option<Arc<EventLog>>,
-    /// Of the application, since the daemon runs.
+    /// The number of application restarts since the daemon started.
     restarts: u64,
-    /// When somebody, here or elsewhere, was last known to serve and then did not.
+    /// The last time at which any node was known to stop serving the module.
     served_until: Option<SystemTime>,
-    /// What the application said last, and its last line about something that went wrong.
-    said: [Option<String>; 2],
+    /// The application's last ordinary output line, and its last line that looks like an error.
+    last_output: [Option<String>; 2],
 }
 
-/// What another node says.
+/// The state that another node has advertised.
 #[derive(Clone, Debug)]
 pub struct RemoteStatus {
-    /// When it said so.
+    /// When it was received.
     pub at: Instant,
-    /// Its program's version.
+    /// The node's program version.
     pub version: String,
-    /// Digest of its `cluster.toml`.
+    /// The digest of its `cluster.toml`.
     pub config_digest: String,
-    pub modules: BTreeMap<String, Shown>,
-    /// Digests of its modules' folders.
+    pub modules: BTreeMap<String, PeerStatus>,
+    /// The digests of its module directories.
     pub digests: BTreeMap<String, String>,
 }
 
 #[derive(Default)]
 struct Inner {
-    own: BTreeMap<String, ModuleEntry>,
-    others: BTreeMap<NodeId, Arc<RemoteStatus>>,
-    /// Nodes that were heard and are not any more, since when.
-    silent: BTreeMap<NodeId, SystemTime>,
+    local: BTreeMap<String, ModuleEntry>,
+    remote: BTreeMap<NodeId, Arc<RemoteStatus>>,
+    /// The time since which each previously reachable node has been unreachable.
+    unreachable_since: BTreeMap<NodeId, SystemTime>,
     version: u64,
-    /// Changes of what is shown that `version` does not count, since no other node is told of them.
-    untold: u64,
+    /// The number of status changes that `version` does not count, because they are not advertised
+    /// to other nodes.
+    local_changes: u64,
 }
 
 impl ModuleEntry {
-    /// The module serves here from now on. `lost`: since when a node that served it is silent.
-    fn begins(&self, whole: Option<bool>, lost: Option<SystemTime>) -> Service {
+    /// Describes a service that starts on this node now. `lost` is the time at which the previously
+    /// serving node became unreachable.
+    fn service_started(&self, had_all_writes: Option<bool>, lost: Option<SystemTime>) -> Service {
         let now = SystemTime::now();
         let until = self.served_until.max(lost);
-        // It served before this daemon did anything: nobody knows since when.
-        let since = whole.map_or_else(String::new, |_| rfc3339(now));
-        let until = until.filter(|_| whole.is_some());
-        let away = until
+        // If `had_all_writes` is `None`, the service predates this daemon and its start time is
+        // unknown.
+        let since = had_all_writes.map_or_else(String::new, |_| rfc3339(now));
+        let until = until.filter(|_| had_all_writes.is_some());
+        let downtime = until
             .and_then(|until| now.duration_since(until).ok())
-            .map(|away| away.as_secs_f64());
+            .map(|downtime| downtime.as_secs_f64());
         Service {
             since,
-            away_seconds: away,
-            whole,
+            downtime_seconds: downtime,
+            had_all_acked_writes: had_all_writes,
         }
     }
 
-    /// It does not serve any more.
-    fn ended(&mut self, now: &Snapshot) {
-        // Who was withdrawn has ended already.
-        if self.shown.snapshot.serves
-            && self.shown.snapshot.service.is_some()
+    /// Records the time if the module stops serving with the new snapshot `now`.
+    fn record_service_end(&mut self, now: &ModuleSnapshot) {
+        // After `withdraw`, the time has already been recorded.
+        if self.status.snapshot.serves
+            && self.status.snapshot.service.is_some()
             && now.service.is_none()
         {
             self.served_until = Some(SystemTime::now());
@@ -138,8 +144,9 @@ impl ModuleEntry {
     }
 }
 
-/// For people only: the line that tells most is seldom the last one.
-fn sounds_wrong(line: &str) -> bool {
+/// Returns true if `line` looks like an error. This is only for display: the most useful line is
+/// rarely the last.
+fn looks_like_error(line: &str) -> bool {
     let line = line.to_ascii_lowercase();
     [
         "fatal",
@@ -157,215 +164,229 @@ fn sounds_wrong(line: &str) -> bool {
 
 pub struct StatusStore {
     inner: Mutex<Inner>,
-    news: Condvar,
-    wishes: PathBuf,
-    logs: PathBuf,
+    changed: Condvar,
+    desired_dir: PathBuf,
+    log_dir: PathBuf,
 }
 
 impl StatusStore {
-    /// With the wishes in `state`.
+    /// Creates a store that keeps desired states and logs below `state`.
     pub fn new(state: &Path) -> io::Result<StatusStore> {
-        let (wishes, logs) = (state.join("desired"), state.join("log"));
-        fs::create_dir_all(&wishes)?;
-        fs::create_dir_all(&logs)?;
+        let (desired_dir, log_dir) = (state.join("desired"), state.join("log"));
+        fs::create_dir_all(&desired_dir)?;
+        fs::create_dir_all(&log_dir)?;
         Ok(StatusStore {
             inner: Mutex::default(),
-            news: Condvar::new(),
-            wishes,
-            logs,
+            changed: Condvar::new(),
+            desired_dir,
+            log_dir,
         })
     }
 
-    fn change(&self) -> MutexGuard<'_, Inner> {
+    fn lock_for_change(&self) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
-        inner.untold += 1;
+        inner.local_changes += 1;
         inner
     }
 
-    /// Another number whenever something else is shown of a module, on whatever node.
-    pub fn changes(&self) -> u64 {
+    /// Returns a counter that changes whenever the status of any module on any node does.
+    pub fn change_count(&self) -> u64 {
         let inner = self.inner.lock();
-        inner.version + inner.untold
+        inner.version + inner.local_changes
     }
 
-    fn wish_file(&self, module: &str) -> PathBuf {
-        self.wishes.join(format!("{module}.json"))
+    fn desired_file(&self, module: &str) -> PathBuf {
+        self.desired_dir.join(format!("{module}.json"))
     }
 
-    /// The file of a module's events.
+    /// Returns the path of a module's event log.
     pub fn log_file(&self, module: &str) -> PathBuf {
-        self.logs.join(format!("{module}.log"))
+        self.log_dir.join(format!("{module}.log"))
     }
 
-    /// A module that this node runs, as it begins.
-    pub fn add(&self, node: &str, module: &str, mut snapshot: Snapshot) -> DesiredState {
-        let desired: DesiredState = fs::read(self.wish_file(module))
+    /// Registers a module of this node with its initial snapshot, and returns its stored desired
+    /// state.
+    pub fn add(&self, node: &str, module: &str, mut snapshot: ModuleSnapshot) -> DesiredState {
+        let desired: DesiredState = fs::read(self.desired_file(module))
             .ok()
             .and_then(|text| serde_json::from_slice(&text).ok())
             .unwrap_or_default();
-        let log = EventLog::open(&self.log_file(module), node, module, LOG_BYTES, LOGS)
-            .map_err(|why| tracing::warn!(module, %why, "no log of events"))
-            .ok()
-            .map(Arc::new);
+        let log = EventLog::open(
+            &self.log_file(module),
+            node,
+            module,
+            LOG_BYTES,
+            ROTATED_LOGS,
+        )
+        .map_err(|err| tracing::warn!(module, %err, "failed to open the module's event log"))
+        .ok()
+        .map(Arc::new);
         snapshot.since = Some(rfc3339(SystemTime::now()));
-        let shown = Shown {
+        let status = PeerStatus {
             facts: None,
             snapshot,
         };
-        self.change().own.insert(
+        self.lock_for_change().local.insert(
             module.to_owned(),
             ModuleEntry {
-                shown,
+                status,
                 desired: desired.clone(),
                 log,
                 restarts: 0,
                 served_until: None,
-                said: [None, None],
+                last_output: [None, None],
             },
         );
         desired
     }
 
-    /// A module that this node does not run any more.
+    /// Removes a module that no longer runs on this node.
     pub fn remove(&self, module: &str) {
-        self.change().own.remove(module);
+        self.lock_for_change().local.remove(module);
     }
 
-    /// What a module's thread shows now. If that is news: its number.
+    /// Stores the current snapshot of a module. Returns the new version if anything changed.
     pub fn publish(
         &self,
         module: &str,
-        mut snapshot: Snapshot,
-        facts: Option<Facts>,
+        mut snapshot: ModuleSnapshot,
+        advertised: Option<AdvertisedState>,
     ) -> Option<u64> {
         let mut inner = self.inner.lock();
-        let last = inner.others.iter().filter(|(_, other)| {
+        let last = inner.remote.iter().filter(|(_, other)| {
             other
                 .modules
                 .get(module)
                 .is_some_and(|shown| shown.snapshot.serves)
         });
         let lost = last
-            .filter_map(|(id, _)| inner.silent.get(id))
+            .filter_map(|(id, _)| inner.unreachable_since.get(id))
             .max()
             .copied();
-        let entry = inner.own.get_mut(module)?;
-        let old = &entry.shown.snapshot;
+        let entry = inner.local.get_mut(module)?;
+        let old = &entry.status.snapshot;
         snapshot.service = match (&old.service, snapshot.service.take()) {
             (_, None) => None,
             (Some(old), Some(new)) => Some(Service {
-                whole: new.whole,
+                had_all_acked_writes: new.had_all_acked_writes,
                 ..old.clone()
             }),
-            (None, Some(new)) => Some(entry.begins(new.whole, lost)),
+            (None, Some(new)) => Some(entry.service_started(new.had_all_acked_writes, lost)),
         };
-        snapshot.said = snapshot
+        snapshot.application_output = snapshot
             .trouble
             .as_ref()
-            .and_then(|_| entry.said.iter().flatten().last().cloned());
+            .and_then(|_| entry.last_output.iter().flatten().last().cloned());
         let moved = old.state != snapshot.state || old.reason_code != snapshot.reason_code;
         snapshot.since = if moved {
             Some(rfc3339(SystemTime::now()))
         } else {
             old.since.clone()
         };
-        let shown = Shown { facts, snapshot };
-        if entry.shown == shown {
+        let shown = PeerStatus {
+            facts: advertised,
+            snapshot,
+        };
+        if entry.status == shown {
             return None;
         }
-        entry.ended(&shown.snapshot);
-        entry.shown = shown;
+        entry.record_service_end(&shown.snapshot);
+        entry.status = shown;
         inner.version += 1;
-        self.news.notify_all();
+        self.changed.notify_all();
         Some(inner.version)
     }
 
-    /// Another node is heard, or is not any more: since when.
-    pub fn silent(&self, node: NodeId, since: Option<SystemTime>) {
-        let mut inner = self.change();
+    /// Records since when `node` has been unreachable, or with `None` that it is reachable.
+    pub fn set_unreachable_since(&self, node: NodeId, since: Option<SystemTime>) {
+        let mut inner = self.lock_for_change();
         if let Some(since) = since {
-            inner.silent.entry(node).or_insert(since);
+            inner.unreachable_since.entry(node).or_insert(since);
         } else {
-            inner.silent.remove(&node);
+            inner.unreachable_since.remove(&node);
         }
     }
 
-    /// Since when a node that was heard is not any more.
-    pub fn silent_since(&self, node: NodeId) -> Option<SystemTime> {
-        self.inner.lock().silent.get(&node).copied()
+    /// Returns since when a previously reachable node has been unreachable.
+    pub fn unreachable_since(&self, node: NodeId) -> Option<SystemTime> {
+        self.inner.lock().unreachable_since.get(&node).copied()
     }
 
-    /// When somebody was last known to serve a module that nobody serves now.
+    /// Returns the last time at which a module that is now down was known to be served.
     pub fn served_until(&self, module: &str) -> Option<SystemTime> {
         let inner = self.inner.lock();
-        let own = inner.own.get(module)?;
+        let local = inner.local.get(module)?;
         let serves = |(id, other): (&NodeId, &Arc<RemoteStatus>)| {
             let served = other
                 .modules
                 .get(module)
                 .is_some_and(|shown| shown.snapshot.serves);
-            served.then(|| inner.silent.get(id).copied()).flatten()
+            served
+                .then(|| inner.unreachable_since.get(id).copied())
+                .flatten()
         };
         inner
-            .others
+            .remote
             .iter()
             .filter_map(serves)
-            .chain(own.served_until)
+            .chain(local.served_until)
             .max()
     }
 
-    /// The module no longer serves: the health answer says so before what follows from it is done, which may take long.
+    /// Marks the module as not serving, so that the health endpoint fails before the possibly slow
+    /// stop begins.
     pub fn withdraw(&self, module: &str) {
         let mut inner = self.inner.lock();
-        if let Some(entry) = inner.own.get_mut(module)
-            && std::mem::take(&mut entry.shown.snapshot.serves)
+        if let Some(entry) = inner.local.get_mut(module)
+            && std::mem::take(&mut entry.status.snapshot.serves)
         {
             entry.served_until = Some(SystemTime::now());
-            inner.untold += 1;
+            inner.local_changes += 1;
         }
     }
 
-    /// The health answer; false of what does not run here.
-    pub fn serves(&self, module: &str) -> bool {
+    /// Returns true if the module is serving on this node. This is the result of the health
+    /// endpoint.
+    pub fn is_serving(&self, module: &str) -> bool {
         self.inner
             .lock()
-            .own
+            .local
             .get(module)
-            .is_some_and(|entry| entry.shown.snapshot.serves)
+            .is_some_and(|entry| entry.status.snapshot.serves)
     }
 
-    /// The application is started again.
-    pub fn restarted(&self, module: &str) {
-        if let Some(entry) = self.inner.lock().own.get_mut(module) {
+    /// Counts a restart of the application.
+    pub fn count_restart(&self, module: &str) {
+        if let Some(entry) = self.inner.lock().local.get_mut(module) {
             entry.restarts += 1;
         }
     }
 
-    /// How often it was, since the daemon runs.
+    /// Returns the number of application restarts since the daemon started.
     pub fn restarts(&self, module: &str) -> u64 {
         self.inner
             .lock()
-            .own
+            .local
             .get(module)
             .map_or(0, |entry| entry.restarts)
     }
 
-    /// One event of a module, into its log.
-    pub fn event(&self, module: &str, event: LogEvent) {
+    /// Appends an event to a module's log.
+    pub fn append_event(&self, module: &str, event: LogEvent) {
         let Some(log) = self.log(module) else { return };
-        if let Err(why) = log.append(event) {
-            tracing::warn!(module, %why, "an event could not be written to the module's log");
+        if let Err(err) = log.append(event) {
+            tracing::warn!(module, %err, "failed to write an event to the module's log");
         }
     }
 
-    /// Something that is no change of state.
+    /// Logs a notice that is not a state change.
     pub fn note(&self, module: &str, text: &str, code: &str) {
         tracing::warn!(module, code, "{text}");
         let (reason, reason_code) = (text.to_owned(), code.to_owned());
-        self.event(
+        self.append_event(
             module,
             LogEvent {
-                kind: Kind::Notice,
+                kind: EventKind::Notice,
                 state: String::new(),
                 reason,
                 reason_code,
@@ -374,39 +395,40 @@ impl StatusStore {
         );
     }
 
-    /// A line of the application, or about it.
+    /// Logs a line of output from or about the application.
     pub fn output(&self, module: &str, line: &OutputLine) {
         if line.source == OutputSource::Application
             && !line.text.trim().is_empty()
-            && let Some(entry) = self.inner.lock().own.get_mut(module)
+            && let Some(entry) = self.inner.lock().local.get_mut(module)
         {
-            entry.said[usize::from(sounds_wrong(&line.text))] = Some(line.text.trim().to_owned());
+            entry.last_output[usize::from(looks_like_error(&line.text))] =
+                Some(line.text.trim().to_owned());
         }
-        self.event(module, LogEvent::output(line));
+        self.append_event(module, LogEvent::from_output(line));
     }
 
     pub fn log(&self, module: &str) -> Option<Arc<EventLog>> {
         self.inner
             .lock()
-            .own
+            .local
             .get(module)
             .and_then(|entry| entry.log.clone())
     }
 
-    /// A command was carried out: what it wants for good is kept.
+    /// Persists the lasting effect of a command that has been executed.
     pub fn set_desired(&self, module: &str, command: Command) {
-        self.wish(module, |desired| match command {
+        self.update_desired(module, |desired| match command {
             Command::Start | Command::Promote(_) => desired.started = true,
             Command::Stop | Command::StopAll => desired.started = false,
-            Command::Failover(on) => (desired.failover, desired.failover_asked) = (on, on),
+            Command::Failover(on) => (desired.failover, desired.failover_explicit) = (on, on),
             Command::Swap | Command::Restart | Command::Reset => {}
         });
     }
 
-    /// Changes what is wanted, on disk when this returns.
-    pub fn wish(&self, module: &str, change: impl FnOnce(&mut DesiredState)) {
+    /// Changes the desired state and writes it durably. A write failure is only logged.
+    pub fn update_desired(&self, module: &str, change: impl FnOnce(&mut DesiredState)) {
         let mut inner = self.inner.lock();
-        let Some(entry) = inner.own.get_mut(module) else {
+        let Some(entry) = inner.local.get_mut(module) else {
             return;
         };
         let mut desired = entry.desired.clone();
@@ -418,59 +440,59 @@ impl StatusStore {
         drop(inner);
         let stored = serde_json::to_vec(&desired)
             .map_err(io::Error::other)
-            .and_then(|text| durable::renew(&self.wish_file(module), &text));
-        if let Err(why) = stored {
-            tracing::error!(module, %why, "what the operator wants could not be kept: after a restart it is as before");
+            .and_then(|text| durable::replace_using_spare(&self.desired_file(module), &text));
+        if let Err(err) = stored {
+            tracing::error!(module, %err, "failed to store the operator's setting; it will be lost when the daemon restarts");
         }
     }
 
-    /// What is wanted of a module.
+    /// Returns the desired state of a module.
     pub fn desired(&self, module: &str) -> DesiredState {
         self.inner
             .lock()
-            .own
+            .local
             .get(module)
             .map(|entry| entry.desired.clone())
             .unwrap_or_default()
     }
 
-    /// What is shown of a module here.
-    pub fn own(&self, module: &str) -> Option<Snapshot> {
+    /// Returns the local snapshot of a module.
+    pub fn local_snapshot(&self, module: &str) -> Option<ModuleSnapshot> {
         self.inner
             .lock()
-            .own
+            .local
             .get(module)
-            .map(|entry| entry.shown.snapshot.clone())
+            .map(|entry| entry.status.snapshot.clone())
     }
 
-    /// The number of the latest change here.
+    /// Returns the version of the local state.
     pub fn version(&self) -> u64 {
         self.inner.lock().version
     }
 
-    /// Everything here, with the number of its latest change.
-    pub fn all(&self) -> (u64, BTreeMap<String, Shown>) {
+    /// Returns the version of the local state and the status of all local modules.
+    pub fn local_modules(&self) -> (u64, BTreeMap<String, PeerStatus>) {
         let inner = self.inner.lock();
         (
             inner.version,
             inner
-                .own
+                .local
                 .iter()
-                .map(|(name, entry)| (name.clone(), entry.shown.clone()))
+                .map(|(name, entry)| (name.clone(), entry.status.clone()))
                 .collect(),
         )
     }
 
-    /// What another node says, if it ever did.
-    pub fn other(&self, node: NodeId) -> Option<Arc<RemoteStatus>> {
-        self.inner.lock().others.get(&node).cloned()
+    /// Returns the state that `node` last advertised, if any.
+    pub fn remote_status(&self, node: NodeId) -> Option<Arc<RemoteStatus>> {
+        self.inner.lock().remote.get(&node).cloned()
     }
 
-    /// Digest of the configuration that another node runs a module with.
+    /// Returns the digest of the configuration with which `node` runs `module`.
     pub fn config_of(&self, node: NodeId, module: &str) -> Option<String> {
         let inner = self.inner.lock();
         let config = &inner
-            .others
+            .remote
             .get(&node)?
             .modules
             .get(module)?
@@ -479,39 +501,39 @@ impl StatusStore {
         Some(config.clone()).filter(|config| !config.is_empty())
     }
 
-    /// What another node said is over: it has another server.
+    /// Discards the state of a node whose server has been replaced.
     pub fn forget(&self, node: NodeId) {
-        self.change().others.remove(&node);
+        self.lock_for_change().remote.remove(&node);
     }
 
-    /// Another node says this.
-    pub fn heard(&self, node: NodeId, other: RemoteStatus) {
+    /// Stores the state that `node` has advertised.
+    pub fn set_remote_status(&self, node: NodeId, other: RemoteStatus) {
         let mut inner = self.inner.lock();
-        let Inner { own, others, .. } = &mut *inner;
+        let Inner { local, remote, .. } = &mut *inner;
         let served = |all: &RemoteStatus, name: &String| {
             all.modules
                 .get(name)
                 .is_some_and(|shown| shown.snapshot.serves)
         };
-        for (name, entry) in own {
-            if others.get(&node).is_some_and(|before| served(before, name)) && !served(&other, name)
+        for (name, entry) in local {
+            if remote.get(&node).is_some_and(|before| served(before, name)) && !served(&other, name)
             {
                 entry.served_until = Some(SystemTime::now());
             }
         }
-        // A node says everything again now and then.
+        // Nodes periodically resend unchanged state.
         let same = |before: &Arc<RemoteStatus>| {
             before.modules == other.modules && before.digests == other.digests
         };
-        inner.untold += u64::from(!inner.others.get(&node).is_some_and(same));
-        inner.others.insert(node, Arc::new(other));
+        inner.local_changes += u64::from(!inner.remote.get(&node).is_some_and(same));
+        inner.remote.insert(node, Arc::new(other));
         drop(inner);
-        self.news.notify_all();
+        self.changed.notify_all();
     }
 
-    /// Waits for any change, at most `patience`.
-    pub fn wait(&self, patience: Duration) {
+    /// Waits at most `timeout` for any change.
+    pub fn wait_for_change(&self, timeout: Duration) {
         let mut inner = self.inner.lock();
-        self.news.wait_for(&mut inner, patience);
+        self.changed.wait_for(&mut inner, timeout);
     }
 }

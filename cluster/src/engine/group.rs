@@ -1,203 +1,217 @@
-//! The engines of a module, one for each of its directories, as one: the daemon's module gives its orders to all, and hears
-//! what they are together. One that ends takes the others with it: a module without one of its directories is none.
+//! Manages the engines of a module, one per directory, as a unit.
 //!
-//! What several engines say of themselves, as one: all a daemon's module acts on is the worst of it. Pure.
+//! Commands go to all engines, and their status is merged into one view that reflects the worst
+//! state. If one engine exits, the others are stopped too, because a module cannot run without one
+//! of its directories.
 
-use super::process::{Ended, Engine, Home, News};
+use super::process::{Engine, EngineExit, EnginePaths, ProcessEvent};
 use super::spec::EngineSpec;
-use fsrepl::node::api::{Confirmed, Directory, Request, Resync, View};
+use fsrepl::node::api::{Confirmed, Directory, EngineView, Request, Resync};
 use fsrepl::node::options::WriteOrder;
-use fsrepl::report::{Data, Failure, State};
+use fsrepl::report::{DataState, Failure, State};
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// Engines whose sibling ended in order end in order as well, within this time.
-const FOLLOW: Duration = Duration::from_secs(5);
+/// The time that the remaining engines get to exit after one engine has exited.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The engines of one module.
+/// A handle to the engines of one module.
 #[derive(Clone, Debug)]
-pub struct Group {
+pub struct EngineGroup {
     run: PathBuf,
     members: Vec<Engine>,
-    told: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 }
 
-/// What is known of them; their news come from a thread each.
-struct Known {
+/// The last known state of the engines. Each engine's events arrive from a separate thread.
+struct GroupState {
     names: Vec<String>,
     members: Vec<Engine>,
-    views: Vec<Option<View>>,
-    ended: Vec<(usize, Ended)>,
-    /// All were told to end, and take as long as it takes.
-    told: Arc<AtomicBool>,
-    /// Of the engines together: there is no other one.
+    views: Vec<Option<EngineView>>,
+    exits: Vec<(usize, EngineExit)>,
+    /// True if all engines were requested to stop. No deadline is then enforced here.
+    stop_requested: Arc<AtomicBool>,
+    /// The version of the merged view, which is independent of the engines' own versions.
     version: u64,
 }
 
-impl Known {
-    fn new(names: Vec<String>) -> Known {
+impl GroupState {
+    fn new(names: Vec<String>) -> GroupState {
         let views = vec![None; names.len()];
-        Known {
+        GroupState {
             names,
             members: Vec::new(),
             views,
-            ended: Vec::new(),
-            told: Arc::default(),
+            exits: Vec::new(),
+            stop_requested: Arc::default(),
             version: 0,
         }
     }
 
-    /// What the daemon is told.
-    fn take(&mut self, place: usize, news: News) -> Option<News> {
-        match news {
-            News::View(view) => {
-                self.views[place] = Some(*view);
-                self.view()
-                    .filter(|_| self.ended.is_empty())
-                    .map(|view| News::View(Box::new(view)))
+    /// Records an event from the engine at `index`. Returns the event to report to the daemon, if
+    /// any.
+    fn handle_event(&mut self, index: usize, event: ProcessEvent) -> Option<ProcessEvent> {
+        match event {
+            ProcessEvent::Status(merged_view) => {
+                self.views[index] = Some(*merged_view);
+                self.merged_view()
+                    .filter(|_| self.exits.is_empty())
+                    .map(|merged_view| ProcessEvent::Status(Box::new(merged_view)))
             }
-            News::Ended(ended) => {
-                self.ended.push((place, ended));
-                if self.ended.len() == self.names.len() {
-                    let all: Vec<Ended> =
-                        self.ended.iter().map(|(_, ended)| ended.clone()).collect();
-                    return Some(News::Ended(self::ended(&all)));
+            ProcessEvent::Exited(exits) => {
+                self.exits.push((index, exits));
+                if self.exits.len() == self.names.len() {
+                    let all: Vec<EngineExit> =
+                        self.exits.iter().map(|(_, exits)| exits.clone()).collect();
+                    return Some(ProcessEvent::Exited(self::merge_exits(&all)));
                 }
-                self.end_others();
+                self.stop_others();
                 None
             }
         }
     }
 
-    /// As soon as all have said something.
-    fn view(&mut self) -> Option<View> {
-        let all: Vec<View> = self.views.iter().cloned().collect::<Option<_>>()?;
+    /// Returns the merged view, or `None` until every engine has reported.
+    fn merged_view(&mut self) -> Option<EngineView> {
+        let all: Vec<EngineView> = self.views.iter().cloned().collect::<Option<_>>()?;
         self.version += 1;
-        let view = together(&all, &self.names)?;
-        Some(View {
+        let merged_view = merge_views(&all, &self.names)?;
+        Some(EngineView {
             version: self.version,
-            ..view
+            ..merged_view
         })
     }
 
-    /// One may have ended before the others were known.
-    fn look(&self) {
-        if !self.ended.is_empty() {
-            self.end_others();
+    /// Stops the other engines if one exited before all were registered.
+    fn stop_others_if_any_exited(&self) {
+        if !self.exits.is_empty() {
+            self.stop_others();
         }
     }
 
-    /// Without one of its directories nobody has use for the others. In order where the first ended in order; else at once: an
-    /// application that still runs keeps them from leaving.
-    fn end_others(&self) {
+    /// Stops the remaining engines after one has exited. They are terminated cleanly if it shut
+    /// down cleanly. Otherwise they are killed, because an application that is still running would
+    /// block their shutdown.
+    fn stop_others(&self) {
         let others: Vec<Engine> = self
             .members
             .iter()
-            .filter(|member| !member.is_over())
+            .filter(|member| !member.has_exited())
             .cloned()
             .collect();
-        match self.ended.as_slice() {
-            ended if !ended.iter().all(|(_, ended)| matches!(ended, Ended::Clean)) => {
+        match self.exits.as_slice() {
+            exits
+                if !exits
+                    .iter()
+                    .all(|(_, exits)| matches!(exits, EngineExit::Clean)) =>
+            {
                 others.iter().for_each(Engine::kill)
             }
-            [_] if !self.told.load(SeqCst) => {
+            [_] if !self.stop_requested.load(SeqCst) => {
                 others.iter().for_each(Engine::terminate);
-                let late = std::thread::Builder::new()
+                let watchdog = std::thread::Builder::new()
                     .name("engine-end".into())
-                    .spawn(move || end_late(&others));
-                if let Err(why) = late {
-                    tracing::warn!(%why, "engines that do not end are not killed");
+                    .spawn(move || kill_after_timeout(&others));
+                if let Err(err) = watchdog {
+                    tracing::warn!(%err, "failed to start the watchdog thread; engines that do not exit will not be killed");
                 }
             }
-            // They are leaving, and may have changes on their way.
+            // The engines are already shutting down and may have changes in flight.
             _ => {}
         }
     }
 }
 
-fn end_late(others: &[Engine]) {
-    let until = Instant::now() + FOLLOW;
+fn kill_after_timeout(others: &[Engine]) {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
     for other in others {
-        if !other.wait(until.saturating_duration_since(Instant::now())) {
+        if !other.wait(deadline.saturating_duration_since(Instant::now())) {
             tracing::warn!(
                 engine = other.module(),
-                "it did not end with its module and is killed"
+                "the engine did not exit with the rest of its module; killing it"
             );
             other.kill();
         }
     }
 }
 
-/// Where the news of one engine go.
-fn teller(
-    known: &Arc<Mutex<Known>>,
-    place: usize,
-    news: &Arc<dyn Fn(News) + Send + Sync>,
-) -> impl Fn(News) + Send + use<> {
-    let (known, news) = (known.clone(), news.clone());
-    move |one| {
-        // Under the lock, so that news arrive in their order.
-        let mut known = known.lock();
-        if let Some(all) = known.take(place, one) {
-            news(all);
+/// Returns the event callback for the engine at `index`.
+fn event_handler(
+    group_state: &Arc<Mutex<GroupState>>,
+    index: usize,
+    on_event: &Arc<dyn Fn(ProcessEvent) + Send + Sync>,
+) -> impl Fn(ProcessEvent) + Send + use<> {
+    let (group_state, on_event) = (group_state.clone(), on_event.clone());
+    move |event| {
+        // Deliver events under the lock to preserve their order.
+        let mut group_state = group_state.lock();
+        if let Some(merged) = group_state.handle_event(index, event) {
+            on_event(merged);
         }
     }
 }
 
-impl Group {
-    /// Starts one engine for each of `specs`; `names` are those of their directories. `news` is told what they are together.
+impl EngineGroup {
+    /// Starts one engine for each of `specs`. `names` are the names of their directories.
+    /// `on_event` receives the merged events.
     pub fn start(
-        home: &Home,
+        home: &EnginePaths,
         specs: &[EngineSpec],
         names: Vec<String>,
-        news: impl Fn(News) + Send + Sync + 'static,
-    ) -> Result<Group, Failure> {
-        let news: Arc<dyn Fn(News) + Send + Sync> = Arc::new(news);
-        let known = Arc::new(Mutex::new(Known::new(names)));
+        on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
+    ) -> Result<EngineGroup, Failure> {
+        let on_event: Arc<dyn Fn(ProcessEvent) + Send + Sync> = Arc::new(on_event);
+        let group_state = Arc::new(Mutex::new(GroupState::new(names)));
         let mut members: Vec<Engine> = Vec::new();
-        let memory = WriteOrder::memory(specs.len())
-            .map_err(|why| super::process::failed(&specs[0].module, why))?;
-        for (place, spec) in specs.iter().enumerate() {
-            match Engine::start(home, spec, &memory, teller(&known, place, &news)) {
+        let memory = WriteOrder::create_memory(specs.len())
+            .map_err(|err| super::process::start_failure(&specs[0].module, err))?;
+        for (index, spec) in specs.iter().enumerate() {
+            match Engine::start(
+                home,
+                spec,
+                &memory,
+                event_handler(&group_state, index, &on_event),
+            ) {
                 Ok(engine) => {
-                    known.lock().members.push(engine.clone());
+                    group_state.lock().members.push(engine.clone());
                     members.push(engine);
                 }
                 Err(failure) => {
                     for member in &members {
                         member.kill();
-                        member.wait(FOLLOW);
+                        member.wait(EXIT_TIMEOUT);
                     }
                     return Err(failure);
                 }
             }
         }
-        let known = known.lock();
-        known.look();
-        Ok(Group {
+        let group_state = group_state.lock();
+        group_state.stop_others_if_any_exited();
+        Ok(EngineGroup {
             run: home.run.clone(),
             members,
-            told: known.told.clone(),
+            stop_requested: group_state.stop_requested.clone(),
         })
     }
 
-    /// Those that an earlier daemon started, if all live. Where some are missing, what is left of them is ended.
+    /// Reattaches to the engines that an earlier daemon started. If any of them is no longer
+    /// running, kills the rest and returns `None`.
     pub fn find(
-        home: &Home,
+        home: &EnginePaths,
         engines: &[String],
         names: Vec<String>,
-        news: impl Fn(News) + Send + Sync + 'static,
-    ) -> Option<(Group, View)> {
-        let news: Arc<dyn Fn(News) + Send + Sync> = Arc::new(news);
-        let known = Arc::new(Mutex::new(Known::new(names)));
+        on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
+    ) -> Option<(EngineGroup, EngineView)> {
+        let on_event: Arc<dyn Fn(ProcessEvent) + Send + Sync> = Arc::new(on_event);
+        let group_state = Arc::new(Mutex::new(GroupState::new(names)));
         let mut found = Vec::new();
-        for (place, engine) in engines.iter().enumerate() {
+        for (index, engine) in engines.iter().enumerate() {
             found.extend(
-                Engine::find(home, engine, teller(&known, place, &news))
-                    .map(|found| (place, found)),
+                Engine::find(home, engine, event_handler(&group_state, index, &on_event))
+                    .map(|found| (index, found)),
             );
         }
         let members: Vec<Engine> = found
@@ -208,108 +222,115 @@ impl Group {
             for engine in &members {
                 tracing::warn!(
                     engine = engine.module(),
-                    "another engine of its module is gone: it is ended"
+                    "another engine of the module has exited; killing this one"
                 );
                 engine.kill();
-                engine.wait(FOLLOW);
+                engine.wait(EXIT_TIMEOUT);
             }
             return None;
         }
-        let mut known = known.lock();
-        known.members.clone_from(&members);
-        for (place, (_, view)) in found {
-            known.views[place].get_or_insert(view);
+        let mut group_state = group_state.lock();
+        group_state.members.clone_from(&members);
+        for (index, (_, view)) in found {
+            group_state.views[index].get_or_insert(view);
         }
-        known.look();
-        let view = known.view()?;
+        group_state.stop_others_if_any_exited();
+        let view = group_state.merged_view()?;
         Some((
-            Group {
+            EngineGroup {
                 run: home.run.clone(),
                 members,
-                told: known.told.clone(),
+                stop_requested: group_state.stop_requested.clone(),
             },
             view,
         ))
     }
 
-    /// Their processes.
+    /// Returns the process IDs of the engines.
     pub fn pids(&self) -> Vec<u32> {
         self.members.iter().map(Engine::pid).collect()
     }
 
-    /// All are gone.
-    pub fn is_over(&self) -> bool {
-        self.members.iter().all(Engine::is_over)
+    /// Returns true if all engines have exited.
+    pub fn has_exited(&self) -> bool {
+        self.members.iter().all(Engine::has_exited)
     }
 
-    /// Asks each; all are asked, whatever one answers. The first failure.
+    /// Sends the request to every engine, even if some fail. Returns the first failure.
     pub fn call_all(&self, request: &Request) -> Result<(), Failure> {
-        let answers: Vec<_> = self
+        let responses: Vec<_> = self
             .members
             .iter()
             .map(|member| super::call::<Confirmed>(&self.run, member.module(), request))
             .collect();
-        answers.into_iter().try_for_each(|answer| answer.map(drop))
+        responses
+            .into_iter()
+            .try_for_each(|response| response.map(drop))
     }
 
-    /// Tells all to end in order.
+    /// Requests a clean shutdown of all engines.
     pub fn terminate(&self) {
-        self.told.store(true, SeqCst);
+        self.stop_requested.store(true, SeqCst);
         self.members.iter().for_each(Engine::terminate);
     }
 
-    /// Ends all at once.
+    /// Kills all engines.
     pub fn kill(&self) {
         self.members.iter().for_each(Engine::kill);
     }
 
-    /// Waits at most `patience` for all, which were told to end, then ends those that are left. True: all went by themselves.
-    /// They are not told again here: a primary would cut off who still uses its directory.
-    pub fn wait(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
-        // All have what is left of the time.
-        let late = |member: &&Engine| !member.wait(until.saturating_duration_since(Instant::now()));
+    /// Waits up to `timeout` for all engines to exit after `terminate`, and kills the rest. Returns
+    /// true if all exited in time.
+    ///
+    /// This does not send a second SIGTERM, which would make a primary cut off the processes that
+    /// still use its directory.
+    pub fn wait(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        // All engines share one deadline.
+        let late =
+            |member: &&Engine| !member.wait(deadline.saturating_duration_since(Instant::now()));
         let late: Vec<&Engine> = self.members.iter().filter(late).collect();
-        late.iter().for_each(|member| member.end_now());
+        late.iter().for_each(|member| member.kill_and_wait());
         late.is_empty()
     }
 }
 
-/// Why a secondary's engine has no session any more: the primary left in order.
-const LEFT: &str = "primary_left";
+/// The reason code of a secondary whose session ended because the primary shut down cleanly.
+const PRIMARY_LEFT: &str = "primary_left";
 
-/// One view of all, in the order of the directories; `names` are theirs. None: there is no engine.
-pub fn together(views: &[View], names: &[String]) -> Option<View> {
+/// Merges the views of all engines, which are in directory order. `names` are the directory names.
+/// Returns `None` if `views` is empty.
+pub fn merge_views(views: &[EngineView], names: &[String]) -> Option<EngineView> {
     let [first, others @ ..] = views else {
         return None;
     };
     if others.is_empty() {
-        return Some(View {
+        return Some(EngineView {
             identities: vec![first.identity.clone()],
             ..first.clone()
         });
     }
-    let place = spokesman(views);
-    let speaks = &views[place];
-    let holding = views
+    let index = representative_index(views);
+    let representative = &views[index];
+    let suspension = views
         .iter()
-        .filter_map(|view| view.holding.clone())
+        .filter_map(|view| view.suspension.clone())
         .max_by(|a, b| a.seconds.total_cmp(&b.seconds));
-    Some(View {
+    Some(EngineView {
         version: first.version,
         pid: first.pid,
         program_version: first.program_version.clone(),
         role: first.role.clone(),
-        state: speaks.state,
+        state: representative.state,
         data: views
             .iter()
             .map(|view| view.data)
-            .max_by_key(|data| rank(*data))
+            .max_by_key(|data| data_severity(*data))
             .unwrap_or(first.data),
-        reason: reason(views, names, place),
-        reason_code: speaks.reason_code.clone(),
-        cause: speaks.cause,
-        since: speaks.since.clone(),
+        reason: merged_reason(views, names, index),
+        reason_code: representative.reason_code.clone(),
+        cause: representative.cause,
+        since: representative.since.clone(),
         serving: views.iter().all(|view| view.serving),
         session: views.iter().all(|view| view.session),
         // If any engine has fallen back to plain sockets, report that one.
@@ -318,74 +339,76 @@ pub fn together(views: &[View], names: &[String]) -> Option<View> {
             .filter_map(|view| view.transport.clone())
             .max_by_key(|transport| transport.fallback_reason.is_some()),
         in_sync: views.iter().all(|view| view.in_sync),
-        over: views.iter().any(|view| view.over),
-        holding,
+        is_retired: views.iter().any(|view| view.is_retired),
+        suspension,
         congestion: views.iter().find_map(|view| view.congestion),
         unrepaired_differences: views.iter().map(|view| view.unrepaired_differences).sum(),
         verifying: views.iter().any(|view| view.verifying),
         resync_blocked: views.iter().find_map(|view| view.resync_blocked.clone()),
         resync: Resync::sum(views.iter().map(|view| &view.resync)),
-        told: views.iter().flat_map(|view| view.told.clone()).collect(),
+        notices: views.iter().flat_map(|view| view.notices.clone()).collect(),
         kept: views.iter().flat_map(|view| view.kept.clone()).collect(),
         identity: first.identity.clone(),
         identities: views.iter().map(|view| view.identity.clone()).collect(),
         directories: views
             .iter()
             .zip(names)
-            .map(|(view, name)| directory(view, name))
+            .map(|(view, name)| directory_status(view, name))
             .collect(),
     })
 }
 
-/// The one whose state is the module's: one that may not go on before one that waits, before one that is alone. That the
-/// primary left in order counts when it has left everywhere.
-fn spokesman(views: &[View]) -> usize {
-    let all_left = views.iter().all(|view| view.reason_code == LEFT);
-    let weight = |view: &View| {
+/// Returns the index of the engine whose state represents the module.
+///
+/// An engine that must stop or has refused its primary comes first, then one that is waiting, then
+/// one that is degraded. A clean shutdown of the primary counts only when all engines report it.
+fn representative_index(views: &[EngineView]) -> usize {
+    let all_left = views.iter().all(|view| view.reason_code == PRIMARY_LEFT);
+    let weight = |view: &EngineView| {
         let state = match view.state {
             State::Prim | State::Second => 1,
             State::Alone => 2,
-            State::Wait if view.reason_code == LEFT && !all_left => 0,
+            State::Wait if view.reason_code == PRIMARY_LEFT && !all_left => 0,
             State::Wait => 3,
         };
         (
-            view.ending().is_some() || view.follow_refused(),
+            view.exit_cause().is_some() || view.has_refused_primary(),
             state,
-            view.holding.is_some(),
+            view.suspension.is_some(),
         )
     };
-    // Of equals the first.
+    // `max_by_key` returns the last maximum, so reverse the order to prefer the first.
     (0..views.len())
         .rev()
-        .max_by_key(|&place| weight(&views[place]))
+        .max_by_key(|&index| weight(&views[index]))
         .unwrap_or(0)
 }
 
-/// With the directory that it is about, where the others are not the same.
-fn reason(views: &[View], names: &[String], place: usize) -> String {
-    let speaks = &views[place];
-    if views
-        .iter()
-        .all(|view| view.reason_code == speaks.reason_code && view.state == speaks.state)
-    {
-        return speaks.reason.clone();
+/// Returns the reason of the engine at `index`, with its directory name if the engines' states
+/// differ.
+fn merged_reason(views: &[EngineView], names: &[String], index: usize) -> String {
+    let representative = &views[index];
+    if views.iter().all(|view| {
+        view.reason_code == representative.reason_code && view.state == representative.state
+    }) {
+        return representative.reason.clone();
     }
     format!(
         "{} (directory {})",
-        speaks.reason,
-        names.get(place).map_or("?", String::as_str)
+        representative.reason,
+        names.get(index).map_or("?", String::as_str)
     )
 }
 
-fn rank(data: Data) -> u8 {
+fn data_severity(data: DataState) -> u8 {
     match data {
-        Data::Uptodate => 0,
-        Data::Outdated => 1,
-        Data::Inconsistent => 2,
+        DataState::Uptodate => 0,
+        DataState::Outdated => 1,
+        DataState::Inconsistent => 2,
     }
 }
 
-fn directory(view: &View, name: &str) -> Directory {
+fn directory_status(view: &EngineView, name: &str) -> Directory {
     Directory {
         name: name.to_owned(),
         state: view.state,
@@ -398,132 +421,148 @@ fn directory(view: &View, name: &str) -> Directory {
     }
 }
 
-/// How the module's engines ended: the first failure counts.
-pub fn ended(all: &[Ended]) -> Ended {
+/// Returns the combined exit status of a module's engines: the first failure, if there is one.
+pub fn merge_exits(all: &[EngineExit]) -> EngineExit {
     all.iter()
-        .find(|ended| **ended != Ended::Clean)
+        .find(|ended| **ended != EngineExit::Clean)
         .cloned()
-        .unwrap_or(Ended::Clean)
+        .unwrap_or(EngineExit::Clean)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fsrepl::node::api::Holding;
-    use fsrepl::report::{Cause, Data, State};
+    use fsrepl::node::api::Suspension;
+    use fsrepl::report::{Cause, DataState, State};
 
-    fn news(state: State) -> News {
+    fn status_event(state: State) -> ProcessEvent {
         let view = serde_json::json!({
-            "version": 3, "pid": 9, "role": "primary", "state": state, "data": Data::Uptodate, "reason": "", "reason_code": "",
+            "version": 3, "pid": 9, "role": "primary", "state": state, "data": DataState::Uptodate, "reason": "", "reason_code": "",
             "serving": true, "session": true, "in_sync": state == State::Prim, "holding": null, "identity": null,
         });
-        News::View(Box::new(serde_json::from_value(view).unwrap()))
+        ProcessEvent::Status(Box::new(serde_json::from_value(view).unwrap()))
     }
 
-    fn two() -> Known {
-        Known::new(vec!["data".into(), "wal".into()])
+    fn two_engine_state() -> GroupState {
+        GroupState::new(vec!["data".into(), "wal".into()])
     }
 
     #[test]
-    fn nothing_is_told_before_all_have_spoken() {
-        let mut known = two();
-        assert!(known.take(1, news(State::Prim)).is_none());
-        let Some(News::View(first)) = known.take(0, news(State::Prim)) else {
-            panic!("told")
+    fn no_view_until_all_engines_report() {
+        let mut group_state = two_engine_state();
+        assert!(
+            group_state
+                .handle_event(1, status_event(State::Prim))
+                .is_none()
+        );
+        let Some(ProcessEvent::Status(first)) =
+            group_state.handle_event(0, status_event(State::Prim))
+        else {
+            panic!("expected an event")
         };
         assert!(first.in_sync && first.identities.len() == 2 && first.directories.len() == 2);
-        let Some(News::View(second)) = known.take(1, news(State::Alone)) else {
-            panic!("told")
+        let Some(ProcessEvent::Status(second)) =
+            group_state.handle_event(1, status_event(State::Alone))
+        else {
+            panic!("expected an event")
         };
         assert!(!second.in_sync && second.version > first.version);
     }
 
     #[test]
-    fn the_end_is_told_once_when_all_have_ended() {
-        let mut known = two();
-        known.take(0, news(State::Prim));
-        known.take(1, news(State::Prim));
+    fn exit_is_reported_once_after_all_engines_exit() {
+        let mut group_state = two_engine_state();
+        group_state.handle_event(0, status_event(State::Prim));
+        group_state.handle_event(1, status_event(State::Prim));
         assert!(
-            known
-                .take(
+            group_state
+                .handle_event(
                     1,
-                    News::Ended(Ended::Failed(Cause::Failed, "killed".into()))
+                    ProcessEvent::Exited(EngineExit::Failed(Cause::Failed, "killed".into()))
                 )
                 .is_none()
         );
         assert!(
-            known.take(0, news(State::Alone)).is_none(),
-            "what is left of it is no module"
+            group_state
+                .handle_event(0, status_event(State::Alone))
+                .is_none(),
+            "no view may be reported after one engine has exited"
         );
-        let Some(News::Ended(ended)) = known.take(0, News::Ended(Ended::Clean)) else {
-            panic!("told")
+        let Some(ProcessEvent::Exited(ended)) =
+            group_state.handle_event(0, ProcessEvent::Exited(EngineExit::Clean))
+        else {
+            panic!("expected an event")
         };
-        assert_eq!(ended, Ended::Failed(Cause::Failed, "killed".into()));
+        assert_eq!(ended, EngineExit::Failed(Cause::Failed, "killed".into()));
     }
 
     fn names() -> Vec<String> {
         vec!["data".into(), "wal".into()]
     }
 
-    fn view(role: &str, state: State, code: &str) -> View {
+    fn view(role: &str, state: State, code: &str) -> EngineView {
         let mirrored = matches!(state, State::Prim | State::Second);
-        View {
+        EngineView {
             version: 7,
             pid: 1,
             role: role.into(),
             state,
-            data: Data::Uptodate,
+            data: DataState::Uptodate,
             reason: code.replace('_', " "),
             reason_code: code.into(),
             serving: role == "primary",
             session: mirrored,
             in_sync: mirrored,
-            ..View::default()
+            ..EngineView::default()
         }
     }
 
-    fn prim() -> View {
+    fn prim() -> EngineView {
         view("primary", State::Prim, "in_sync")
     }
 
-    fn alone() -> View {
+    fn alone() -> EngineView {
         view("primary", State::Alone, "peer_silent")
     }
 
-    fn second() -> View {
+    fn second() -> EngineView {
         view("secondary", State::Second, "in_sync")
     }
 
-    fn both(one: View, other: View) -> View {
-        together(&[one, other], &names()).unwrap()
+    fn merge_pair(one: EngineView, other: EngineView) -> EngineView {
+        merge_views(&[one, other], &names()).unwrap()
     }
 
-    /// The same in both orders, but for whose words they are.
-    fn either(one: View, other: View, fits: impl Fn(&View) -> bool) {
+    /// Asserts that the merged view satisfies `predicate` for both orders of the engines.
+    fn assert_in_both_orders(
+        one: EngineView,
+        other: EngineView,
+        predicate: impl Fn(&EngineView) -> bool,
+    ) {
         assert!(
-            fits(&both(one.clone(), other.clone())),
+            predicate(&merge_pair(one.clone(), other.clone())),
             "{:?}",
-            both(one.clone(), other.clone())
+            merge_pair(one.clone(), other.clone())
         );
         assert!(
-            fits(&both(other.clone(), one.clone())),
+            predicate(&merge_pair(other.clone(), one.clone())),
             "{:?}",
-            both(other, one)
+            merge_pair(other, one)
         );
     }
 
     #[test]
-    fn without_an_engine_there_is_no_view() {
-        assert_eq!(together(&[], &[]), None);
+    fn no_engines_yield_no_view() {
+        assert_eq!(merge_views(&[], &[]), None);
     }
 
     #[test]
-    fn one_engine_speaks_for_itself() {
+    fn single_engine_view_is_passed_through() {
         let one = prim();
-        let seen = together(std::slice::from_ref(&one), &names()[..1]).unwrap();
+        let merged = merge_views(std::slice::from_ref(&one), &names()[..1]).unwrap();
         assert_eq!(
-            seen,
-            View {
+            merged,
+            EngineView {
                 identities: vec![None],
                 ..one
             }
@@ -531,91 +570,95 @@ mod tests {
     }
 
     #[test]
-    fn all_in_sync_is_in_sync() {
-        let seen = both(prim(), prim());
+    fn group_is_in_sync_if_all_are() {
+        let merged = merge_pair(prim(), prim());
         assert!(
-            seen.in_sync
-                && seen.session
-                && seen.serving
-                && seen.state == State::Prim
-                && seen.reason == "in sync"
+            merged.in_sync
+                && merged.session
+                && merged.serving
+                && merged.state == State::Prim
+                && merged.reason == "in sync"
         );
-        assert!(both(second(), second()).in_sync);
+        assert!(merge_pair(second(), second()).in_sync);
     }
 
     #[test]
-    fn one_alone_is_alone() {
-        either(prim(), alone(), |seen| {
-            seen.state == State::Alone && !seen.in_sync && !seen.session
+    fn group_is_degraded_if_any_is() {
+        assert_in_both_orders(prim(), alone(), |merged| {
+            merged.state == State::Alone && !merged.in_sync && !merged.session
         });
-        assert_eq!(both(prim(), alone()).reason, "peer silent (directory wal)");
+        assert_eq!(
+            merge_pair(prim(), alone()).reason,
+            "peer silent (directory wal)"
+        );
     }
 
     #[test]
-    fn one_that_holds_holds_all() {
-        let holding = View {
-            holding: Some(Holding {
+    fn group_is_suspended_if_any_is() {
+        let holding = EngineView {
+            suspension: Some(Suspension {
                 seconds: 1.0,
                 reason: "silent".into(),
             }),
             in_sync: false,
             ..prim()
         };
-        either(prim(), holding.clone(), |seen| {
-            seen.holding.is_some() && seen.state == State::Prim && !seen.in_sync
+        assert_in_both_orders(prim(), holding.clone(), |merged| {
+            merged.suspension.is_some() && merged.state == State::Prim && !merged.in_sync
         });
-        // The first has gone on, the other has not yet: nobody is told that it goes on.
-        either(alone(), holding, |seen| seen.holding.is_some());
+        // One engine has continued degraded while the other is still suspended. The module must be
+        // reported as suspended.
+        assert_in_both_orders(alone(), holding, |merged| merged.suspension.is_some());
     }
 
     #[test]
-    fn one_without_a_session_is_without() {
+    fn group_has_no_session_if_any_lacks_one() {
         let cut = view("secondary", State::Wait, "peer_silent");
-        either(second(), cut, |seen| {
-            seen.state == State::Wait
-                && !seen.session
-                && !seen.in_sync
-                && seen.reason_code == "peer_silent"
+        assert_in_both_orders(second(), cut, |merged| {
+            merged.state == State::Wait
+                && !merged.session
+                && !merged.in_sync
+                && merged.reason_code == "peer_silent"
         });
     }
 
     #[test]
-    fn the_primary_left_when_it_left_everywhere() {
-        let left = view("secondary", State::Wait, LEFT);
-        either(left.clone(), second(), |seen| {
-            seen.reason_code != LEFT && !seen.session
+    fn primary_left_requires_all_engines() {
+        let left = view("secondary", State::Wait, PRIMARY_LEFT);
+        assert_in_both_orders(left.clone(), second(), |merged| {
+            merged.reason_code != PRIMARY_LEFT && !merged.session
         });
-        either(
+        assert_in_both_orders(
             left.clone(),
             view("secondary", State::Wait, "peer_silent"),
-            |seen| seen.reason_code == "peer_silent",
+            |merged| merged.reason_code == "peer_silent",
         );
-        assert_eq!(both(left.clone(), left).reason_code, LEFT);
+        assert_eq!(merge_pair(left.clone(), left).reason_code, PRIMARY_LEFT);
     }
 
     #[test]
-    fn one_that_does_not_serve_yet_does_not_serve() {
-        either(
+    fn group_serves_only_if_all_serve() {
+        assert_in_both_orders(
             prim(),
-            View {
+            EngineView {
                 serving: false,
                 ..alone()
             },
-            |seen| !seen.serving,
+            |merged| !merged.serving,
         );
     }
 
     #[test]
-    fn one_that_may_not_go_on_may_not() {
-        let refused = View {
+    fn group_is_superseded_if_any_is() {
+        let refused = EngineView {
             cause: Some(Cause::Superseded),
             ..view("primary", State::Wait, "failed")
         };
-        let ends = |view: &View| view.ending() == Some(Cause::Superseded);
-        either(alone(), refused.clone(), ends);
-        either(
-            View {
-                holding: Some(Holding {
+        let ends = |view: &EngineView| view.exit_cause() == Some(Cause::Superseded);
+        assert_in_both_orders(alone(), refused.clone(), ends);
+        assert_in_both_orders(
+            EngineView {
+                suspension: Some(Suspension {
                     seconds: 9.0,
                     reason: String::new(),
                 }),
@@ -627,60 +670,63 @@ mod tests {
     }
 
     #[test]
-    fn one_that_turned_its_primary_away_did() {
-        let refused = View {
+    fn group_refuses_primary_if_any_does() {
+        let refused = EngineView {
             cause: Some(Cause::PrimaryRefused),
             ..view("secondary", State::Wait, "newer")
         };
-        either(second(), refused.clone(), View::follow_refused);
-        either(
+        assert_in_both_orders(second(), refused.clone(), EngineView::has_refused_primary);
+        assert_in_both_orders(
             view("secondary", State::Wait, "peer_silent"),
             refused,
-            View::follow_refused,
+            EngineView::has_refused_primary,
         );
     }
 
     #[test]
-    fn one_that_is_over_is_over() {
-        either(
+    fn group_is_finished_if_any_is() {
+        assert_in_both_orders(
             prim(),
-            View {
-                over: true,
+            EngineView {
+                is_retired: true,
                 ..prim()
             },
-            |seen| seen.over,
+            |merged| merged.is_retired,
         );
     }
 
     #[test]
-    fn the_worst_data_counts() {
-        either(
+    fn worst_data_state_wins() {
+        assert_in_both_orders(
             second(),
-            View {
-                data: Data::Inconsistent,
+            EngineView {
+                data: DataState::Inconsistent,
                 ..second()
             },
-            |seen| seen.data == Data::Inconsistent,
+            |merged| merged.data == DataState::Inconsistent,
         );
-        either(
-            View {
-                data: Data::Outdated,
+        assert_in_both_orders(
+            EngineView {
+                data: DataState::Outdated,
                 ..second()
             },
-            View {
-                data: Data::Inconsistent,
+            EngineView {
+                data: DataState::Inconsistent,
                 ..second()
             },
-            |seen| seen.data == Data::Inconsistent,
+            |merged| merged.data == DataState::Inconsistent,
         );
     }
 
     #[test]
-    fn the_first_failure_is_the_modules() {
-        let failed = |why: &str| Ended::Failed(Cause::Failed, why.into());
-        assert_eq!(ended(&[Ended::Clean, Ended::Clean]), Ended::Clean);
+    fn first_failure_is_reported_for_module() {
+        let failed = |reason: &str| EngineExit::Failed(Cause::Failed, reason.into());
         assert_eq!(
-            ended(&[Ended::Clean, failed("x"), failed("y")]),
+            merge_exits(&[EngineExit::Clean, EngineExit::Clean]),
+            EngineExit::Clean
+        );
+        assert_eq!(
+            merge_exits(&[EngineExit::Clean, failed("x"), failed("y")]),
             failed("x")
         );
     }

@@ -1,49 +1,53 @@
-//! Engines as the daemon sees them: processes of their own, which live on when the daemon ends and are found again.
+//! The daemon's interface to engines. An engine is a separate process that keeps running when the
+//! daemon exits, and that the next daemon reattaches to.
 //!
-//! ```text
-//! daemon ── spec.rs ──► run.rs (in the engine's process) ──► fsrepl::node
-//!        ── process.rs: start, find, end; why one has ended
-//!        ◄─ fsrepl::node::api: what an engine says of itself, by long polls on its control socket
-//! group.rs: the engines of a module's directories as one     decide.rs: what engines ask and tell each other without the daemon
-//! ```
+//! - `spec` defines the file that the daemon writes for an engine, and `run` turns it into a call
+//!   of `fsrepl::node` in the engine's process.
+//! - `process` starts, finds and stops an engine, and determines why it exited. It receives the
+//!   engine's status (`fsrepl::node::api`) by long polling on the control socket.
+//! - `group` presents the engines of a module's directories as one.
+//! - `arbitration` contains the requests that engines make without the daemon, to each other, the
+//!   peer and the quorum.
 
-mod decide;
+mod arbitration;
 mod group;
 mod process;
 mod run;
 mod spec;
 
-pub use decide::ClusterDecides;
-pub use group::Group;
-pub use process::{Ended, Engine, Home, News, is_of_a_module, turn_own_log};
-pub use run::{Networks, ring, run};
-pub use spec::{BeginSpec, EngineSpec, RoleSpec, SCHEMA as SPEC_SCHEMA};
+pub use arbitration::EngineArbiter;
+pub use group::EngineGroup;
+pub use process::{
+    Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,
+};
+pub use run::{PeerDialer, load_key_ring, run};
+pub use spec::{EngineSpec, GenerationSpec, RoleSpec, SCHEMA as SPEC_SCHEMA};
 
-use fsrepl::node::api::{Recorded, Request};
+use fsrepl::node::api::{RecordResponse, Request};
 use fsrepl::report::Failure;
 use serde::de::DeserializeOwned;
 use std::path::Path;
 use std::time::Duration;
 
-/// An engine answers from memory, or after one write to its disk.
-const ANSWER: Duration = Duration::from_secs(25);
+/// The timeout for a request to an engine, which responds from memory or after one disk write.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Asks the engine of `module`.
+/// Sends a request to the engine of `module` and returns its response.
 pub fn call<A: DeserializeOwned>(
     run: &Path,
     module: &str,
     request: &Request,
 ) -> Result<A, Failure> {
-    fsrepl::node::control::call(run, module, request, ANSWER)
+    fsrepl::node::control::call(run, module, request, REQUEST_TIMEOUT)
 }
 
-/// Lets the engine record a change of its replica; on disk when this returns.
-pub fn record(
+/// Makes the engine record a change of its replica state. The change is durable when this returns.
+pub fn record_change(
     run: &Path,
     module: &str,
-    change: &fsrepl::node::change::Change,
+    change: &fsrepl::node::change::IdentityChange,
 ) -> Result<(), Failure> {
-    call::<Recorded>(
+    call::<RecordResponse>(
         run,
         module,
         &Request::Record {

@@ -1,12 +1,13 @@
-//! Starting an engine, finding one that lives, ending it.
+//! Starts, finds and stops engine processes.
 //!
-//! Why an engine has ended, in its own words: a small file in the run directory, which also a daemon reads that has started
-//! meanwhile. It speaks of one run only: it names the process, and is removed before the next one starts. Without it (killed, no
-//! room) the engine simply died, and nothing is concluded about its data.
+//! A failing engine writes the reason for its exit to a small file in the run directory, so that a
+//! daemon that has restarted in the meantime can read it too. The file applies to one run only: it
+//! contains the PID and is removed before the next start. If it is missing (the engine was killed,
+//! or the disk was full), no conclusion is drawn about the engine's data.
 
 use super::spec::EngineSpec;
 use crate::config::{Fence, Quorum};
-use fsrepl::node::api::{Request, View};
+use fsrepl::node::api::{EngineView, Request};
 use fsrepl::node::control;
 use fsrepl::report::{Cause, Failure, FailureKind};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
@@ -21,15 +22,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// One question for news waits so long: an idle module costs little, and an engine that is gone is noticed by its closed
-/// socket at once.
-const POLL: Duration = Duration::from_secs(20);
-/// Between looks at an engine that does not answer: soon, and less often when it takes longer.
-const SILENT: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
-/// A process that was killed is gone after this; longer means that the kernel holds it.
-const AFTER_KILL: Duration = Duration::from_secs(5);
-/// The log of an engine is begun anew beyond this size, and the former one is kept: both lie in memory where the run directory does.
-const LOG_MOST: u64 = 1 << 20;
+/// The duration of one long poll for status changes. It keeps idle modules cheap, and an engine's
+/// exit is still detected immediately because its socket closes.
+const LONG_POLL: Duration = Duration::from_secs(20);
+/// The minimum and maximum delay between polls of an unresponsive engine. The delay grows while the
+/// engine stays unresponsive.
+const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
+/// The time allowed for a killed process to exit. If it takes longer, the process is blocked in the
+/// kernel.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The size in bytes above which an engine's log is rotated. One previous log is kept. The run
+/// directory is usually in memory, so both files use RAM.
+const MAX_LOG_SIZE: u64 = 1 << 20;
 
 /// Describes the exit of an engine that did not record a reason.
 fn describe_exit(status: ExitStatus) -> String {
@@ -39,22 +43,23 @@ fn describe_exit(status: ExitStatus) -> String {
     status.to_string()
 }
 
-/// How an engine ended.
+/// The way in which an engine exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// In order.
+pub enum EngineExit {
+    /// The engine shut down cleanly.
     Clean,
-    /// By itself or by a signal; why, for who decides and for people.
+    /// The engine failed or was killed by a signal. Contains the machine-readable cause and a
+    /// message.
     Failed(Cause, String),
 }
 
-/// What an engine's life brings.
+/// An event from an engine process.
 #[derive(Debug)]
-pub enum News {
-    /// It says this of itself.
-    View(Box<View>),
-    /// It is gone.
-    Ended(Ended),
+pub enum ProcessEvent {
+    /// The engine reported its status.
+    Status(Box<EngineView>),
+    /// The engine has exited.
+    Exited(EngineExit),
 }
 
 #[derive(Clone, Debug)]
@@ -62,42 +67,43 @@ pub struct Engine {
     run: PathBuf,
     module: String,
     pid: u32,
-    over: Arc<AtomicBool>,
+    exited: Arc<AtomicBool>,
 }
 
-/// The engine of that name was started by a daemon, not by hand.
-pub fn is_of_a_module(run: &Path, engine: &str) -> bool {
-    specification(run, engine).exists()
+/// Returns true if the named engine was started by a daemon rather than manually.
+pub fn is_daemon_managed(run: &Path, engine: &str) -> bool {
+    spec_path(run, engine).exists()
 }
 
-/// What a daemon has written for an engine.
-pub fn specification(run: &Path, engine: &str) -> PathBuf {
+/// Returns the path of the specification that a daemon writes for an engine.
+pub fn spec_path(run: &Path, engine: &str) -> PathBuf {
     run.join(format!("{engine}.engine.json"))
 }
 
-/// Where an engine finds what it needs.
+/// The paths that are needed to run an engine.
 #[derive(Clone, Debug)]
-pub struct Home {
+pub struct EnginePaths {
     pub program: PathBuf,
-    /// Survives reboots.
+    /// The state directory, which survives reboots.
     pub state: PathBuf,
-    /// Does not.
+    /// The run directory, which does not survive reboots.
     pub run: PathBuf,
 }
 
-impl Home {
-    fn spec(&self, module: &str) -> PathBuf {
-        specification(&self.run, module)
+impl EnginePaths {
+    fn spec_file(&self, module: &str) -> PathBuf {
+        spec_path(&self.run, module)
     }
 
-    /// An engine that lives since before this quorum reads there whom it has to ask.
-    pub fn tell_quorum(
+    /// Updates the quorum and fence agent in an engine's specification. A running engine rereads
+    /// them before each arbitration.
+    pub fn update_quorum(
         &self,
         engine: &str,
         quorum: &Quorum,
         fence: Option<&Fence>,
     ) -> io::Result<()> {
-        let path = self.spec(engine);
+        let path = self.spec_file(engine);
         let mut spec: EngineSpec = serde_json::from_slice(&fs::read(&path)?)?;
         if spec.quorum == *quorum && spec.fence.as_ref() == fence {
             return Ok(());
@@ -107,16 +113,16 @@ impl Home {
         crate::durable::replace(&path, &serde_json::to_vec_pretty(&spec)?)
     }
 
-    /// What the engine of `module` writes to stderr.
-    pub fn log(&self, module: &str) -> PathBuf {
+    /// Returns the path of the file that receives the engine's stderr.
+    pub fn log_file(&self, module: &str) -> PathBuf {
         self.run.join(format!("{module}.engine.log"))
     }
 }
 
-/// What the engine of `module` says, if it lives.
-fn look(home: &Home, module: &str) -> Option<View> {
+/// Returns the current status of the engine of `module`, or `None` if it does not respond.
+fn query_status(paths: &EnginePaths, module: &str) -> Option<EngineView> {
     control::call(
-        &home.run,
+        &paths.run,
         module,
         &Request::Watch {
             seen: 0,
@@ -127,42 +133,42 @@ fn look(home: &Home, module: &str) -> Option<View> {
     .ok()
 }
 
-pub(super) fn failed(module: &str, why: impl std::fmt::Display) -> Failure {
+pub(super) fn start_failure(module: &str, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
-        format!("cannot start the engine of {module}"),
-        why.to_string(),
-        "see its log and `understudy log`",
+        format!("failed to start the engine of {module}"),
+        err.to_string(),
+        "see the engine's log and `understudy log`",
     )
 }
 
 impl Engine {
-    /// Starts one. `news` is told everything until the end, from a thread of its own.
+    /// Starts an engine. A dedicated thread passes its events to `on_event` until it exits.
     pub fn start(
-        home: &Home,
+        paths: &EnginePaths,
         spec: &EngineSpec,
         memory: &OwnedFd,
-        news: impl Fn(News) + Send + 'static,
+        on_event: impl Fn(ProcessEvent) + Send + 'static,
     ) -> Result<Engine, Failure> {
         let module = spec.name().to_owned();
-        fs::create_dir_all(&home.run).map_err(|why| failed(&module, why))?;
-        let text = serde_json::to_vec_pretty(spec).map_err(|why| failed(&module, why))?;
-        forget_end(&home.run, &module);
-        let (path, stdin) =
-            hand_over(&home.spec(&module), &text).map_err(|why| failed(&module, why))?;
-        let log = open_log(&home.log(&module)).map_err(|why| failed(&module, why))?;
-        let mut command = Command::new(&home.program);
+        fs::create_dir_all(&paths.run).map_err(|err| start_failure(&module, err))?;
+        let text = serde_json::to_vec_pretty(spec).map_err(|err| start_failure(&module, err))?;
+        remove_exit_record(&paths.run, &module);
+        let (path, stdin) = write_spec(&paths.spec_file(&module), &text)
+            .map_err(|err| start_failure(&module, err))?;
+        let log = open_log(&paths.log_file(&module)).map_err(|err| start_failure(&module, err))?;
+        let mut command = Command::new(&paths.program);
         command
             .arg("--state")
-            .arg(&home.state)
+            .arg(&paths.state)
             .arg("--run")
-            .arg(&home.run)
+            .arg(&paths.run)
             .arg("engine")
             .arg(&path);
         let stdout = if spec.write_order {
             memory
                 .try_clone()
-                .map_err(|why| failed(&module, why))?
+                .map_err(|err| start_failure(&module, err))?
                 .into()
         } else {
             Stdio::null()
@@ -172,152 +178,160 @@ impl Engine {
             .stdout(stdout)
             .stderr(log)
             .current_dir("/");
-        // A session of its own: what is sent to the daemon's terminal or group is not for it.
+        // Use a separate process group, so that signals for the daemon's terminal or group do not
+        // reach the engine.
         command.process_group(0);
-        let child = command.spawn().map_err(|why| failed(&module, why))?;
+        let child = command.spawn().map_err(|err| start_failure(&module, err))?;
         let engine = Engine {
-            run: home.run.clone(),
+            run: paths.run.clone(),
             module,
             pid: child.id(),
-            over: Arc::default(),
+            exited: Arc::default(),
         };
         engine
-            .follow(Some(child), news)
-            .map_err(|why| failed(spec.name(), why))?;
+            .spawn_watcher(Some(child), on_event)
+            .map_err(|err| start_failure(spec.name(), err))?;
         Ok(engine)
     }
 
-    /// The engine of `module` that an earlier daemon started, if it lives.
+    /// Reattaches to the engine of `module` that an earlier daemon started, if it is still running.
     pub fn find(
-        home: &Home,
+        paths: &EnginePaths,
         module: &str,
-        news: impl Fn(News) + Send + 'static,
-    ) -> Option<(Engine, View)> {
-        let view = look(home, module)?;
+        on_event: impl Fn(ProcessEvent) + Send + 'static,
+    ) -> Option<(Engine, EngineView)> {
+        let view = query_status(paths, module)?;
         let engine = Engine {
-            run: home.run.clone(),
+            run: paths.run.clone(),
             module: module.to_owned(),
             pid: view.pid,
-            over: Arc::default(),
+            exited: Arc::default(),
         };
-        engine.follow(None, news).ok()?;
+        engine.spawn_watcher(None, on_event).ok()?;
         Some((engine, view))
     }
 
-    /// An engine of `module` lives here as primary.
-    pub fn leads(home: &Home, module: &str) -> bool {
-        look(home, module).is_some_and(|view| view.is_primary())
+    /// Returns true if an engine of `module` is running on this node as primary.
+    pub fn is_running_as_primary(paths: &EnginePaths, module: &str) -> bool {
+        query_status(paths, module).is_some_and(|view| view.is_primary())
     }
 
-    /// Its process.
+    /// Returns the engine's process ID.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// It is gone.
-    pub fn is_over(&self) -> bool {
-        self.over.load(SeqCst)
+    /// Returns true if the engine has exited.
+    pub fn has_exited(&self) -> bool {
+        self.exited.load(SeqCst)
     }
 
-    /// Its name.
+    /// Returns the engine's name.
     pub fn module(&self) -> &str {
         &self.module
     }
 
-    fn follow(&self, child: Option<Child>, news: impl Fn(News) + Send + 'static) -> io::Result<()> {
+    fn spawn_watcher(
+        &self,
+        child: Option<Child>,
+        on_event: impl Fn(ProcessEvent) + Send + 'static,
+    ) -> io::Result<()> {
         let engine = self.clone();
         std::thread::Builder::new()
             .name("engine".into())
             .spawn(move || {
-                let ended = engine.watch(child, &news);
-                engine.over.store(true, SeqCst);
-                news(News::Ended(ended));
+                let exit = engine.watch(child, &on_event);
+                engine.exited.store(true, SeqCst);
+                on_event(ProcessEvent::Exited(exit));
             })?;
         Ok(())
     }
 
-    fn watch(&self, mut child: Option<Child>, news: &impl Fn(News)) -> Ended {
-        let (mut seen, mut silent) = (0, None);
+    fn watch(&self, mut child: Option<Child>, on_event: &impl Fn(ProcessEvent)) -> EngineExit {
+        let (mut seen_version, mut silent_since) = (0, None);
         loop {
-            if let Some(ended) = self.ended(&mut child) {
-                return ended;
+            if let Some(exit) = self.poll_exit(&mut child) {
+                return exit;
             }
-            let asked = Request::Watch {
-                seen,
-                wait_ms: POLL.as_millis() as u64,
+            let request = Request::Watch {
+                seen: seen_version,
+                wait_ms: LONG_POLL.as_millis() as u64,
             };
-            let view: Option<View> = control::call(
+            let view: Option<EngineView> = control::call(
                 &self.run,
                 &self.module,
-                &asked,
-                POLL + Duration::from_secs(10),
+                &request,
+                LONG_POLL + Duration::from_secs(10),
             )
             .ok();
             match view.filter(|view| view.pid == self.pid) {
                 Some(view) => {
-                    (seen, silent) = (view.version, None);
-                    news(News::View(Box::new(view)));
+                    (seen_version, silent_since) = (view.version, None);
+                    on_event(ProcessEvent::Status(Box::new(view)));
                 }
-                // It starts, ends, or is stopped.
+                // The engine is starting, exiting or paused.
                 None => {
-                    let since = *silent.get_or_insert_with(Instant::now);
-                    std::thread::sleep((since.elapsed() / 8).clamp(SILENT.0, SILENT.1));
+                    let since = *silent_since.get_or_insert_with(Instant::now);
+                    std::thread::sleep((since.elapsed() / 8).clamp(POLL_BACKOFF.0, POLL_BACKOFF.1));
                 }
             }
         }
     }
 
-    fn ended(&self, child: &mut Option<Child>) -> Option<Ended> {
-        let said = || read_end(&self.run, &self.module, self.pid);
+    fn poll_exit(&self, child: &mut Option<Child>) -> Option<EngineExit> {
+        let recorded_exit = || read_exit_record(&self.run, &self.module, self.pid);
         match child {
-            Some(child) => match child.try_wait() {
-                Ok(None) => None,
-                Ok(Some(status)) if status.success() => Some(Ended::Clean),
-                // It had no time to say why, or no room.
-                Ok(Some(status)) => Some(
-                    said().unwrap_or_else(|| Ended::Failed(Cause::Failed, describe_exit(status))),
-                ),
-                Err(why) => Some(Ended::Failed(Cause::Failed, why.to_string())),
-            },
-            None if self.lives() => None,
-            // Of one that said nothing nobody can tell who was not its parent whether it ended in order: its identity does.
-            None => Some(said().unwrap_or(Ended::Clean)),
+            Some(child) => {
+                match child.try_wait() {
+                    Ok(None) => None,
+                    Ok(Some(status)) if status.success() => Some(EngineExit::Clean),
+                    // The engine may have had no time or no disk space to record the reason.
+                    Ok(Some(status)) => Some(recorded_exit().unwrap_or_else(|| {
+                        EngineExit::Failed(Cause::Failed, describe_exit(status))
+                    })),
+                    Err(err) => Some(EngineExit::Failed(Cause::Failed, err.to_string())),
+                }
+            }
+            None if self.is_alive() => None,
+            // Only the parent process can obtain the exit status. Assume a clean exit. The
+            // replica's identity file records whether it was one.
+            None => Some(recorded_exit().unwrap_or(EngineExit::Clean)),
         }
     }
 
-    fn lives(&self) -> bool {
+    fn is_alive(&self) -> bool {
         pid(self.pid).is_some_and(|pid| test_kill_process(pid).is_ok()) && !is_zombie(self.pid)
     }
 
-    /// Tells it to end in order.
+    /// Requests a clean shutdown with SIGTERM.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// Ends it at once.
+    /// Kills the engine with SIGKILL.
     pub fn kill(&self) {
         self.signal(Signal::KILL);
     }
 
     fn signal(&self, signal: Signal) {
-        if !self.is_over()
+        if !self.has_exited()
             && let Some(pid) = pid(self.pid)
         {
             let _ = kill_process(pid, signal);
         }
     }
 
-    /// Ends it at once, and waits until it is gone.
-    pub fn end_now(&self) {
+    /// Kills the engine and waits up to `KILL_TIMEOUT` for it to exit.
+    pub fn kill_and_wait(&self) {
         self.kill();
-        self.wait(AFTER_KILL);
+        self.wait(KILL_TIMEOUT);
     }
 
-    /// Waits for its end.
-    pub fn wait(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
-        while !self.is_over() {
-            if Instant::now() >= until {
+    /// Waits up to `timeout` for the engine to exit. Returns true if it did.
+    pub fn wait(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while !self.has_exited() {
+            if Instant::now() >= deadline {
                 return false;
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -326,25 +340,26 @@ impl Engine {
     }
 }
 
-fn pid(number: u32) -> Option<Pid> {
-    i32::try_from(number).ok().and_then(Pid::from_raw)
+fn pid(raw_pid: u32) -> Option<Pid> {
+    i32::try_from(raw_pid).ok().and_then(Pid::from_raw)
 }
 
-fn is_zombie(number: u32) -> bool {
-    let Ok(stat) = fs::read_to_string(format!("/proc/{number}/stat")) else {
+fn is_zombie(raw_pid: u32) -> bool {
+    let Ok(stat) = fs::read_to_string(format!("/proc/{raw_pid}/stat")) else {
         return true;
     };
     stat.rsplit_once(')')
         .is_some_and(|(_, rest)| rest.trim_start().starts_with('Z'))
 }
 
-/// Where the engine reads its specification, and its stdin. A module fails over with a full run directory as well: then it is in
-/// memory of its own.
-fn hand_over(file: &Path, text: &[u8]) -> io::Result<(PathBuf, Stdio)> {
-    let Err(why) = fs::write(file, text) else {
+/// Writes the specification, and returns the path from which the engine reads it and the engine's
+/// stdin. If the file cannot be written, a memfd is passed as stdin instead, so that failover works
+/// with a full run directory.
+fn write_spec(file: &Path, text: &[u8]) -> io::Result<(PathBuf, Stdio)> {
+    let Err(err) = fs::write(file, text) else {
         return Ok((file.to_owned(), Stdio::null()));
     };
-    tracing::warn!(%why, file = %file.display(), "the engine gets its specification another way");
+    tracing::warn!(%err, file = %file.display(), "failed to write the engine's specification; passing it through memory instead");
     let mut memory = File::from(rustix::fs::memfd_create(
         "engine",
         rustix::fs::MemfdFlags::CLOEXEC,
@@ -353,88 +368,92 @@ fn hand_over(file: &Path, text: &[u8]) -> io::Result<(PathBuf, Stdio)> {
     Ok(("/proc/self/fd/0".into(), memory.into()))
 }
 
-/// Without a place for its log an engine runs all the same.
+/// Opens the engine's log, rotating it if necessary. Falls back to `/dev/null`, because the engine
+/// must run even without a log.
 fn open_log(path: &Path) -> io::Result<File> {
-    let grown = fs::metadata(path).is_ok_and(|found| found.len() > LOG_MOST);
-    let opened = if grown {
-        begin_anew(path)
+    let is_too_large = fs::metadata(path).is_ok_and(|found| found.len() > MAX_LOG_SIZE);
+    let opened = if is_too_large {
+        rotate_log(path)
     } else {
         File::options().create(true).append(true).open(path)
     };
-    opened.or_else(|why| {
-        tracing::warn!(%why, file = %path.display(), "the engine runs without a log");
+    opened.or_else(|err| {
+        tracing::warn!(%err, file = %path.display(), "failed to open the log; the engine will run without one");
         File::options().write(true).open("/dev/null")
     })
 }
 
-fn begin_anew(path: &Path) -> io::Result<File> {
+fn rotate_log(path: &Path) -> io::Result<File> {
     fs::rename(path, path.with_extension("log.1"))?;
     File::options().create(true).append(true).open(path)
 }
 
-/// Puts the file behind this process' stderr aside when it has grown, and goes on in a new one of its name.
-pub fn turn_own_log() {
+/// Rotates the file behind this process's stderr if it exceeds `MAX_LOG_SIZE`, and continues in a
+/// new file of the same name.
+pub fn rotate_stderr_log() {
     let stderr = io::stderr();
-    if rustix::fs::fstat(&stderr).is_ok_and(|found| found.st_size as u64 <= LOG_MOST) {
+    if rustix::fs::fstat(&stderr).is_ok_and(|found| found.st_size as u64 <= MAX_LOG_SIZE) {
         return;
     }
-    let turned = fs::read_link("/proc/self/fd/2").and_then(|path| {
-        // Another engine of that name has put it aside already, or somebody has removed it.
-        if path.extension().is_none_or(|end| end != "log") {
+    let rotated = fs::read_link("/proc/self/fd/2").and_then(|path| {
+        // Another engine of the same name has already rotated the file, or it was deleted.
+        if path.extension().is_none_or(|extension| extension != "log") {
             return Err(io::ErrorKind::NotFound.into());
         }
-        Ok(rustix::stdio::dup2_stderr(begin_anew(&path)?)?)
+        Ok(rustix::stdio::dup2_stderr(rotate_log(&path)?)?)
     });
-    if turned.is_err() {
-        // A short log is better than one that fills the memory.
+    if rotated.is_err() {
+        // Truncating the log is better than letting it fill the memory.
         let _ = rustix::fs::ftruncate(&stderr, 0);
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct End {
+struct ExitRecord {
     schema: u64,
     pid: u32,
     cause: Cause,
-    why: String,
+    #[serde(rename = "why")]
+    reason: String,
 }
 
-fn file(run: &Path, engine: &str) -> PathBuf {
+fn exit_record_path(run: &Path, engine: &str) -> PathBuf {
     run.join(format!("{engine}.engine.end"))
 }
 
-/// By the engine, as the last that it does.
-pub fn write_end(run: &Path, engine: &str, failure: &Failure) {
-    let end = End {
+/// Records the reason for the engine's exit. The engine calls this as its last action.
+pub fn write_exit_record(run: &Path, engine: &str, failure: &Failure) {
+    let record = ExitRecord {
         schema: 1,
         pid: std::process::id(),
         cause: failure.cause,
-        why: failure.to_string(),
+        reason: failure.to_string(),
     };
-    let (path, fresh) = (
-        file(run, engine),
+    let (path, temp_path) = (
+        exit_record_path(run, engine),
         run.join(format!("{engine}.engine.end.new")),
     );
-    let written = serde_json::to_vec(&end)
+    let written = serde_json::to_vec(&record)
         .map_err(Into::into)
-        .and_then(|text| fs::write(&fresh, text))
-        .and_then(|()| fs::rename(&fresh, path));
-    if let Err(why) = written {
-        tracing::warn!(%why, "why this engine ends can only be read here");
-        let _ = fs::remove_file(fresh);
+        .and_then(|text| fs::write(&temp_path, text))
+        .and_then(|()| fs::rename(&temp_path, path));
+    if let Err(err) = written {
+        tracing::warn!(%err, "failed to record the reason for the engine's exit; it appears only in this log");
+        let _ = fs::remove_file(temp_path);
     }
 }
 
-/// Before the next one starts.
-pub fn forget_end(run: &Path, engine: &str) {
-    // Not there is as good.
-    let _ = fs::remove_file(file(run, engine));
+/// Removes the exit record. Call it before starting the next engine.
+pub fn remove_exit_record(run: &Path, engine: &str) {
+    // A missing file is not an error.
+    let _ = fs::remove_file(exit_record_path(run, engine));
 }
 
-/// What process `pid` said.
-pub fn read_end(run: &Path, engine: &str, pid: u32) -> Option<Ended> {
-    let end: End = serde_json::from_slice(&fs::read(file(run, engine)).ok()?).ok()?;
-    (end.pid == pid).then_some(Ended::Failed(end.cause, end.why))
+/// Returns the exit reason that process `pid` recorded, if any.
+pub fn read_exit_record(run: &Path, engine: &str, pid: u32) -> Option<EngineExit> {
+    let record: ExitRecord =
+        serde_json::from_slice(&fs::read(exit_record_path(run, engine)).ok()?).ok()?;
+    (record.pid == pid).then_some(EngineExit::Failed(record.cause, record.reason))
 }
 
 #[cfg(test)]
@@ -442,20 +461,24 @@ mod tests {
     use super::*;
     use fsrepl::report::FailureKind;
 
-    /// The run directory was full, and the other node's engine could not be started: nobody served.
+    /// Regression test: with a full run directory, the surviving node could not start its engine,
+    /// so neither node served.
     #[test]
-    fn without_room_the_specification_comes_another_way() {
-        let (path, stdin) = hand_over(Path::new("/dev/full"), b"the specification").unwrap();
+    fn spec_is_passed_in_memory_when_disk_is_full() {
+        let (path, stdin) = write_spec(Path::new("/dev/full"), b"the specification").unwrap();
         let read = Command::new("cat").arg(path).stdin(stdin).output().unwrap();
         assert_eq!(read.stdout, b"the specification");
         assert!(open_log(Path::new("/proc/none/m.engine.log")).is_ok());
     }
 
     #[test]
-    fn a_log_that_has_grown_is_put_aside() {
+    fn oversized_log_is_rotated() {
         let run = tempfile::tempdir().unwrap();
         let path = run.path().join("m:wal.engine.log");
-        File::create(&path).unwrap().set_len(LOG_MOST + 1).unwrap();
+        File::create(&path)
+            .unwrap()
+            .set_len(MAX_LOG_SIZE + 1)
+            .unwrap();
         open_log(&path).unwrap().write_all(b"new").unwrap();
         open_log(&path).unwrap().write_all(b"er").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"newer");
@@ -463,31 +486,36 @@ mod tests {
             fs::metadata(run.path().join("m:wal.engine.log.1"))
                 .unwrap()
                 .len(),
-            LOG_MOST + 1
+            MAX_LOG_SIZE + 1
         );
     }
 
     #[test]
-    fn only_this_run_counts() {
+    fn exit_record_applies_to_one_run_only() {
         let (run, me) = (tempfile::tempdir().unwrap(), std::process::id());
-        let refused = Failure::new(FailureKind::Refused, "cannot go on alone", "b serves", "")
-            .because(Cause::Superseded);
-        write_end(run.path(), "m", &refused);
+        let refused = Failure::new(
+            FailureKind::Refused,
+            "cannot continue degraded",
+            "b serves",
+            "",
+        )
+        .with_cause(Cause::Superseded);
+        write_exit_record(run.path(), "m", &refused);
         assert_eq!(
-            read_end(run.path(), "m", me),
-            Some(Ended::Failed(
+            read_exit_record(run.path(), "m", me),
+            Some(EngineExit::Failed(
                 Cause::Superseded,
-                "cannot go on alone: b serves".into()
+                "cannot continue degraded: b serves".into()
             ))
         );
         assert_eq!(
             (
-                read_end(run.path(), "m", me + 1),
-                read_end(run.path(), "m:wal", me)
+                read_exit_record(run.path(), "m", me + 1),
+                read_exit_record(run.path(), "m:wal", me)
             ),
             (None, None)
         );
-        forget_end(run.path(), "m");
-        assert_eq!(read_end(run.path(), "m", me), None);
+        remove_exit_record(run.path(), "m");
+        assert_eq!(read_exit_record(run.path(), "m", me), None);
     }
 }

@@ -1,14 +1,16 @@
-//! The engine's process: from its specification to `fsrepl::node`, and the way to the other node's engine: any of several networks, through
-//! the port that all modules share.
+//! The entry point of an engine process. It converts the specification into options for
+//! `fsrepl::node`, and connects to the peer's engine over any of several networks, through the port
+//! that all modules share.
 
-use super::decide::{ClusterDecides, ConsistencyGroup};
-use super::process::specification;
+use super::arbitration::{ConsistencyGroup, EngineArbiter};
+use super::process::spec_path;
 use super::spec::{EngineSpec, RoleSpec, SCHEMA};
-use crate::arbiter::{ClusterArbiter, QuorumClient, Settings};
+use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient};
 use crate::fencer::Fencer;
-use crate::net::{Identity, Serials};
+use crate::net::{NodeIdentity, Serials};
 use fsrepl::node::options::{
-    Ack, Begin, Clustered, Dial, Listen, MountOptions, Outcome, Places, ReceiveOptions, WriteOrder,
+    Ack, ClusterOptions, Dial, EngineResult, Listen, MountOptions, Promotion, ReceiveOptions,
+    RuntimeDirs, WriteOrder,
 };
 use fsrepl::node::{primary, receive};
 use fsrepl::report::{Failure, FailureKind, Reporter};
@@ -18,94 +20,106 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Runs the engine that `spec` describes until it is told to end.
-pub fn run(spec: &Path, places: Places, report: Reporter) -> Outcome {
-    // Not that of the daemon's thread that started it.
-    fsrepl::sys::patient(std::time::Duration::from_micros(50));
-    let spec = read(spec)?;
-    let run = places.run.clone();
-    serve(&spec, places, report)
-        .inspect_err(|failure| super::process::write_end(&run, spec.name(), failure))
+/// Runs the engine that the file `spec` describes, until it is stopped or fails.
+pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
+    // Do not inherit the timer slack of the daemon thread that started this process.
+    fsrepl::sys::set_timer_slack(std::time::Duration::from_micros(50));
+    let spec = read_spec(spec)?;
+    let run = dirs.run.clone();
+    serve(&spec, dirs, report)
+        .inspect_err(|failure| super::process::write_exit_record(&run, spec.name(), failure))
 }
 
-fn serve(spec: &EngineSpec, places: Places, report: Reporter) -> Outcome {
-    let write_order = write_order(spec).map_err(|why| super::process::failed(spec.name(), why))?;
-    let keys = ring(&spec.key_file)?;
+fn serve(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
+    let write_order =
+        join_write_order(spec).map_err(|err| super::process::start_failure(spec.name(), err))?;
+    let keys = load_key_ring(&spec.key_file)?;
     let auth = Auth::Keys(keys.clone());
     match &spec.role {
         RoleSpec::Primary(begin) => {
-            let begin = Begin {
+            let begin = Promotion {
                 generation: begin.generation,
                 superseded: begin.superseded.clone(),
                 accepted: begin.accepted,
             };
-            primary::run(primary(spec, keys, places, begin, write_order)?, report)
+            primary::run(
+                primary_options(spec, keys, dirs, begin, write_order)?,
+                report,
+            )
         }
-        RoleSpec::Secondary { discard } => {
-            receive::run(secondary(spec, auth, places, *discard, write_order), report)
-        }
+        RoleSpec::Secondary { discard } => receive::run(
+            secondary_options(spec, auth, dirs, *discard, write_order),
+            report,
+        ),
     }
 }
 
-fn write_order(spec: &EngineSpec) -> io::Result<WriteOrder> {
+fn join_write_order(spec: &EngineSpec) -> io::Result<WriteOrder> {
     if !spec.write_order {
         return Ok(WriteOrder::default());
     }
-    let order = WriteOrder::join(rustix::stdio::stdout(), &spec.engines, spec.place)?;
+    let order = WriteOrder::join(rustix::stdio::stdout(), &spec.engines, spec.index)?;
     rustix::stdio::dup2_stdout(std::fs::File::options().write(true).open("/dev/null")?)?;
     Ok(order)
 }
 
-fn unusable(path: &Path, why: impl std::fmt::Display) -> Failure {
+fn spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Usage,
         format!("cannot use the specification {}", path.display()),
-        why.to_string(),
+        err.to_string(),
         "engines of a cluster are started by `understudy daemon`",
     )
 }
 
-fn read(path: &Path) -> Result<EngineSpec, Failure> {
-    let text = std::fs::read(path).map_err(|why| unusable(path, why))?;
-    let spec: EngineSpec = serde_json::from_slice(&text).map_err(|why| unusable(path, why))?;
+fn read_spec(path: &Path) -> Result<EngineSpec, Failure> {
+    let text = std::fs::read(path).map_err(|err| spec_error(path, err))?;
+    let spec: EngineSpec = serde_json::from_slice(&text).map_err(|err| spec_error(path, err))?;
     if spec.schema != SCHEMA {
-        return Err(unusable(
+        return Err(spec_error(
             path,
-            format!("it has schema {}, not {SCHEMA}", spec.schema),
+            format!("its schema is {}, expected {SCHEMA}", spec.schema),
         ));
     }
     Ok(spec)
 }
 
-/// The keys of a file.
-pub fn ring(file: &Path) -> Result<KeyRing, Failure> {
-    KeyRing::load(file).map_err(no_key)
+/// Loads the keys from a key file.
+pub fn load_key_ring(file: &Path) -> Result<KeyRing, Failure> {
+    KeyRing::load(file).map_err(key_error)
 }
 
-fn no_key(why: KeyError) -> Failure {
-    let cure = "make one with `understudy keygen FILE`, and give all nodes the same file";
+fn key_error(err: KeyError) -> Failure {
+    let hint = "create one with `understudy keygen FILE` and copy the same file to all nodes";
     Failure::new(
         FailureKind::Usage,
         "cannot use the key file",
-        why.to_string(),
-        cure,
+        err.to_string(),
+        hint,
     )
 }
 
-fn arbiter(spec: &EngineSpec, keys: KeyRing, places: &Places) -> Result<ClusterArbiter, Failure> {
-    let quorum = QuorumClient::of(&spec.quorum, &spec.cluster, &places.state).map_err(no_key)?;
+fn build_arbiter(
+    spec: &EngineSpec,
+    keys: KeyRing,
+    dirs: &RuntimeDirs,
+) -> Result<ClusterArbiter, Failure> {
+    let quorum =
+        QuorumClient::from_config(&spec.quorum, &spec.cluster, &dirs.state).map_err(key_error)?;
     let peer = (spec.peer, spec.peer_name.as_str());
     let fencer = spec
         .fence
         .clone()
-        .map(|fence| Fencer::new(fence, &places.run, &spec.module, spec.me, peer));
-    Ok(ClusterArbiter::new(Settings {
-        me: Identity::node(&spec.cluster, spec.me, &spec.me_name).serial(spec.me_serial),
+        .map(|fence| Fencer::new(fence, &dirs.run, &spec.module, spec.me, peer));
+    Ok(ClusterArbiter::new(ArbiterSettings {
+        local: NodeIdentity::node(&spec.cluster, spec.me, &spec.me_name)
+            .with_serial(spec.me_serial),
         peer: spec.peer,
         module: spec.module.clone(),
         peer_addresses: spec.peer_addresses.clone(),
         keys: keys.into(),
-        // The daemons know who was replaced; what a replaced one answers is a no.
+        // Only the daemons track replaced servers. That is safe here, because a replaced server
+        // responds with a refusal.
         serials: Serials::default(),
         quorum,
         profile: spec.profile,
@@ -113,53 +127,56 @@ fn arbiter(spec: &EngineSpec, keys: KeyRing, places: &Places) -> Result<ClusterA
     .with_fencer(fencer))
 }
 
-/// Whom to ask when the quorum is another one than at the start: the daemon writes it into the specification. A witness that came to a
-/// running pair was asked by the other node only, and both served.
-fn instead(
+/// Returns a function that builds a new arbiter if the daemon has written a different quorum or
+/// fence agent to the specification since the start.
+///
+/// Without this, only one node would query a witness that was added to a running pair, and both
+/// nodes could become primary.
+fn arbiter_reloader(
     spec: EngineSpec,
     keys: KeyRing,
-    places: Places,
+    dirs: RuntimeDirs,
 ) -> Box<dyn Fn() -> Option<ClusterArbiter> + Send + Sync> {
     Box::new(move || {
         let EngineSpec { quorum, fence, .. } =
-            read(&specification(&places.run, spec.name())).ok()?;
+            read_spec(&spec_path(&dirs.run, spec.name())).ok()?;
         if quorum == spec.quorum && fence == spec.fence {
             return None;
         }
-        let asked = arbiter(
+        let rebuilt = build_arbiter(
             &EngineSpec {
                 quorum,
                 fence,
                 ..spec.clone()
             },
             keys.clone(),
-            &places,
+            &dirs,
         );
-        asked
+        rebuilt
             .inspect_err(
-                |why| tracing::error!(%why, "the new quorum cannot be asked, the former one is"),
+                |err| tracing::error!(%err, "failed to set up the new quorum; using the previous one"),
             )
             .ok()
     })
 }
 
-fn primary(
+fn primary_options(
     spec: &EngineSpec,
     keys: KeyRing,
-    places: Places,
-    begin: Begin,
+    dirs: RuntimeDirs,
+    promotion: Promotion,
     write_order: WriteOrder,
 ) -> Result<MountOptions, Failure> {
-    let arbiter = ClusterDecides {
-        arbiter: arbiter(spec, keys.clone(), &places)?,
-        instead: instead(spec.clone(), keys.clone(), places.clone()),
-        me: spec.me,
+    let arbiter = EngineArbiter {
+        arbiter: build_arbiter(spec, keys.clone(), &dirs)?,
+        updated_arbiter: arbiter_reloader(spec.clone(), keys.clone(), dirs.clone()),
+        local_node: spec.me,
         durable: spec.durable,
-        pace: ConsistencyGroup::of(&places.run, &spec.engines, spec.place),
-        hold: spec.profile.hold,
-        degrade: spec.profile.degrade,
+        group: ConsistencyGroup::for_engine(&dirs.run, &spec.engines, spec.index),
+        suspend_timeout: spec.profile.suspend_timeout,
+        peer_timeout: spec.profile.degrade,
     };
-    let dial = Networks {
+    let dial = PeerDialer {
         engine: spec.name().to_owned(),
         peer: spec.peer_name.clone(),
         addresses: spec.replication_addresses.clone(),
@@ -180,49 +197,49 @@ fn primary(
         peer_timeout: spec.profile.degrade,
         passthrough: false,
         resync_max_rate: spec.resync_max_rate.unwrap_or(0),
-        places,
-        clustered: Some(Clustered {
+        dirs,
+        clustered: Some(ClusterOptions {
             arbiter: Arc::new(arbiter),
             dial: Arc::new(dial),
-            begin,
+            promotion,
             write_order,
         }),
     })
 }
 
-fn secondary(
+fn secondary_options(
     spec: &EngineSpec,
     auth: Auth,
-    places: Places,
+    dirs: RuntimeDirs,
     discard: bool,
     write_order: WriteOrder,
 ) -> ReceiveOptions {
     ReceiveOptions {
         dir: spec.directory.clone(),
-        listen: Listen::Handed(spec.peer_addresses.iter().map(SocketAddr::ip).collect()),
+        listen: Listen::FromDaemon(spec.peer_addresses.iter().map(SocketAddr::ip).collect()),
         auth,
         name: spec.name().to_owned(),
         discard_local: discard,
         transport: spec.transport,
         peer_timeout: spec.profile.degrade,
-        keep_budget: spec.keep_budget,
+        snapshot_budget: spec.keep_budget,
         write_order,
-        places,
+        dirs,
     }
 }
 
-/// The networks, in the order of preference.
+/// Connects to the peer's engine, trying the networks in order of preference.
 #[derive(Clone, Debug)]
-pub struct Networks {
-    /// The engine's name, the same on both nodes.
+pub struct PeerDialer {
+    /// The engine's name, which is the same on both nodes.
     pub engine: String,
-    /// The other node's name.
+    /// The name of the peer.
     pub peer: String,
-    /// Where it is reached.
+    /// The peer's replication addresses.
     pub addresses: Vec<SocketAddr>,
 }
 
-impl Dial for Networks {
+impl Dial for PeerDialer {
     fn dial(&self) -> io::Result<TcpStream> {
         crate::net::connect_replication(&self.addresses, &self.engine)
     }

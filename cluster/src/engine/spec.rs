@@ -1,5 +1,5 @@
-//! All that an engine is told at its start, in one file: a configuration that is being edited must not keep a module from
-//! failing over.
+//! The specification of an engine: one file with everything that it needs at startup. The engine
+//! does not read the configuration, so a half-edited configuration cannot prevent a failover.
 
 use crate::NodeId;
 use crate::config::{Fence, Quorum};
@@ -10,103 +10,108 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use uuid::Uuid;
 
-/// One start of an engine.
+/// The parameters for one start of an engine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EngineSpec {
-    /// Form of the file.
+    /// The version of the file format.
     pub schema: u64,
     pub module: String,
-    /// The engines of the module, this one's name at `place`. The first decides for all whether the module goes on without its
-    /// secondary. Empty in specifications of former versions: the module's name.
+    /// The names of all engines of the module. The first one decides for all whether the module
+    /// continues without its secondary. Older versions leave this empty, and the module's name is
+    /// used instead.
     #[serde(default)]
     pub engines: Vec<String>,
-    /// Which of them this one is.
+    /// The index of this engine in `engines`.
     #[serde(default)]
-    pub place: usize,
-    /// Its standard output is the memory that they share. Not so with daemons of former versions.
+    #[serde(rename = "place")]
+    pub index: usize,
+    /// True if the engine's stdout is the shared memory for write ordering. Older daemons do not
+    /// pass it.
     #[serde(default)]
     pub write_order: bool,
-    /// The cluster's name.
+    /// The name of the cluster.
     pub cluster: String,
-    /// This node.
+    /// The ID of this node.
     pub me: NodeId,
-    /// Which server of the node's name this one is.
+    /// The serial number that distinguishes this server from earlier ones with the same node name.
     #[serde(default)]
     pub me_serial: u32,
-    /// This node's name.
+    /// The name of this node.
     pub me_name: String,
-    /// The other node.
+    /// The ID of the peer.
     pub peer: NodeId,
-    /// Its name, for sentences.
+    /// The name of the peer, for messages.
     pub peer_name: String,
-    /// Where it is reached, in the order of networks: control and replication have one port.
+    /// The peer's addresses, in the configured order of networks. Control and replication share one
+    /// port.
     pub peer_addresses: Vec<SocketAddr>,
-    /// Those that replication may use.
+    /// The addresses that replication may use.
     pub replication_addresses: Vec<SocketAddr>,
-    /// The cluster's key.
+    /// The path of the cluster key.
     pub key_file: PathBuf,
-    /// Who decides between isolated nodes.
+    /// The quorum that arbitrates between partitioned nodes.
     pub quorum: Quorum,
     /// The fence agent, if it takes the place of a quorum.
     #[serde(default)]
     pub fence: Option<Fence>,
-    /// Times.
+    /// The timing profile.
     pub profile: Profile,
-    /// What is replicated.
+    /// The replicated directory.
     pub directory: PathBuf,
-    /// Paths that stay local.
+    /// Patterns for the paths that are not replicated.
     pub exclude: Vec<String>,
-    /// Acknowledged is on both disks.
+    /// True if acknowledged writes are on both disks.
     pub durable: bool,
-    /// When a change is answered. None in specifications of former versions: see `durable`.
+    /// The acknowledgement mode. Older versions omit it, and `durable` then decides.
     #[serde(default)]
     pub ack: Option<Ack>,
-    /// Keep a CPU's sleep states out of the write path.
+    /// If true, prevents CPU sleep states from adding latency to the write path.
     pub low_latency: bool,
     /// The preferred transport for the replication stream.
     #[serde(default)]
     pub transport: fsrepl::transport::Transport,
     #[serde(default)]
     pub idmap: bool,
-    /// Most bytes per second of a resync.
+    /// The resync rate limit, in bytes per second.
     pub resync_max_rate: Option<u64>,
-    /// Bytes that the last consistent state may take while a resync runs here.
+    /// The space, in bytes, that the pre-resync snapshot may use on this node.
     #[serde(default)]
     pub keep_budget: Option<u64>,
-    /// What it is started as.
+    /// The role in which the engine starts.
     pub role: RoleSpec,
 }
 
 impl EngineSpec {
-    /// The replica's name: of its control socket, its log, its connections.
+    /// Returns the engine's name, which identifies its control socket, log and connections.
     pub fn name(&self) -> &str {
-        self.engines.get(self.place).unwrap_or(&self.module)
+        self.engines.get(self.index).unwrap_or(&self.module)
     }
 }
 
-/// Version of [`EngineSpec`].
+/// The format version of [`EngineSpec`].
 pub const SCHEMA: u64 = 1;
 
-/// What an engine is started as.
+/// The role in which an engine starts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RoleSpec {
-    /// The application runs here.
-    Primary(BeginSpec),
-    /// Follows.
+    /// The engine is the primary, and the application runs on this node.
+    Primary(GenerationSpec),
+    /// The engine replicates from the primary.
     Secondary {
-        /// Data that is no replica, or what only this node has, is given up (the latter is kept aside).
+        /// If true, local data that is not a replica, or that only this node has, may be replaced.
+        /// The latter is preserved as a conflict copy.
         discard: bool,
     },
 }
 
-/// The generation that begins.
+/// The generation that a new primary starts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct BeginSpec {
-    /// Which.
+pub struct GenerationSpec {
+    /// The ID of the generation.
     pub generation: Uuid,
-    /// Claimed and given up for it.
+    /// The generations that were claimed and then abandoned in favour of this one.
     pub superseded: Vec<Uuid>,
-    /// An operator has accepted what is lost.
+    /// True if an operator has accepted the possible data loss.
     pub accepted: bool,
 }

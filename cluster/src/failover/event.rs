@@ -1,4 +1,5 @@
-//! What happens to a module on a node, and what the shell is to do about it, in the order of the row.
+//! The events that drive the failover state machine, and the actions that it returns. The I/O layer
+//! performs the actions of a row in order.
 
 use super::State;
 use crate::heartbeat::Presence;
@@ -6,130 +7,134 @@ use crate::replica::{Candidate, Replica};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What a node tells the other about a module.
+/// The state of a module that a node advertises to its peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Facts {
-    /// It as a candidate.
-    pub party: Candidate,
+pub struct AdvertisedState {
+    /// The node's standing as a candidate for the primary role.
+    #[serde(rename = "party")]
+    pub candidate: Candidate,
     pub state: State,
-    /// It has given up serving and waits for the other to take over.
+    /// True if the node has stopped serving and is waiting for the peer to take over.
     pub offers: bool,
-    /// It stops together with this node.
+    /// True if the module is being stopped on both nodes.
     pub stops_all: bool,
 }
 
-/// One thing that happened, as the shell tells it.
+/// An input to the state machine, as reported by the I/O layer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// Time has passed.
+    /// Time has advanced.
     Tick,
-    /// This node's data, as recorded.
+    /// The recorded state of this node's replica.
     Replica(Replica),
-    /// What the peer says of itself.
-    Peer(Facts),
-    /// Whether the peer is heard.
+    /// The state that the peer advertises.
+    Peer(AdvertisedState),
+    /// The reachability of the peer.
     Presence(Presence),
-    /// The peer has been there long enough to be relied on.
+    /// Whether the peer has been reachable for long enough to be relied on.
     Steady(bool),
-    /// The session of the engines exists, or is over.
+    /// The replication session was established (true) or has ended (false).
     Replication(bool),
-    /// Both have everything.
+    /// The replicas are in sync.
     InSync,
-    /// The primary's engine has lost the secondary, holds all replies and asks.
-    Holding(String),
-    /// It was granted: the engine goes on alone.
+    /// The primary's engine has lost the secondary, suspended I/O and requested permission to
+    /// continue.
+    Suspended(String),
+    /// Permission was granted, and the engine continues degraded.
     Degraded,
-    /// Another history has won (the engine's question or this node's).
+    /// The request of the engine or of this node was refused, because another history has won.
     Refused(String),
-    /// The engine holds replies for longer than an application should hang.
-    HeldTooLong,
+    /// I/O has been suspended for longer than the application should be blocked.
+    SuspendTimeout,
     /// The fencing that this node waits for has failed with this error, and is retried.
     FenceFailed(String),
-    /// The engine serves as primary.
+    /// The engine is serving as primary.
     EngineUp,
-    /// The engine ended by itself, or could not be started.
+    /// The engine exited unexpectedly or could not be started.
     EngineDied(String),
-    /// The secondary's engine was refused by the primary, or refuses it.
-    FollowRefused(String),
-    /// Nothing is taken or acknowledged any more.
-    Sealed,
-    /// The question was answered with yes.
+    /// The primary refused this node's secondary engine, or the engine refused the primary.
+    SessionRefused(String),
+    /// The engine no longer accepts or acknowledges operations.
+    Quiesced,
+    /// The promotion request was granted.
     Granted,
-    /// This node has consented to the peer's going on: it is outdated.
+    /// This node has consented to the peer continuing without it, and is now outdated.
     Consented,
-    /// Both have recorded that they are equal and clean.
+    /// Both nodes have recorded that their replicas are identical and clean.
     PeerClean,
-    /// The application runs.
+    /// The application is running.
     AppStarted,
-    /// It ended by itself or did not start, or a check wants a restart.
+    /// The application exited unexpectedly or failed to start, or a check requires a restart.
     AppFailed(String),
-    /// Nothing of it runs any more.
+    /// All processes of the application have exited.
     AppStopped,
-    /// A check failed that wants more than a restart.
+    /// A check has failed whose action is not a restart.
     CheckFailed(String, OnFailure),
     /// All checks pass again.
-    ChecksWell,
-    /// Another server was put in this one's place, in the operator's words.
+    ChecksPassed,
+    /// Another server has replaced this one. Contains the message for the operator.
     Replaced(String),
-    /// The other node has another server: what the former one said is over.
-    PeerForgotten,
-    /// Whether the other node would run the application with another configuration than is wanted here.
+    /// The peer's server was replaced, so the state that the previous one advertised is obsolete.
+    PeerReplaced,
+    /// Whether the peer would run the application with a configuration that differs from the one
+    /// desired here.
     PeerStale(bool),
     /// Whether a verify or repair is running on this node.
     Verifying(bool),
-    /// The operator.
+    /// A command from the operator.
     Command(Command),
 }
 
-/// What a failing check asks for.
+/// The configured reaction to a failing check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnFailure {
-    /// Let the other node serve.
+    /// Fail over to the peer.
     Failover,
-    /// Stop here.
+    /// Stop the module on this node.
     Stop,
-    /// Serve nothing until it passes.
+    /// Stop serving until the check passes.
     Wait,
 }
 
-/// What an operator orders.
+/// An operator command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Take part.
+    /// Start the module on this node.
     Start,
-    /// Stop here; the other node takes over if it can.
+    /// Stop the module on this node. The peer takes over if it can.
     Stop,
-    /// Stop on both nodes.
+    /// Stop the module on both nodes.
     StopAll,
-    /// Planned switchover.
+    /// Perform a switchover.
     Swap,
-    /// Lead, with the word for what is lost.
+    /// Promote this node, with an optional `--accept` override.
     Promote(Option<Accept>),
-    /// Automatic failover.
+    /// Enable or disable automatic failover.
     Failover(bool),
-    /// The application, in place.
+    /// Restart the application on the same node.
     Restart,
-    /// Forget failures.
+    /// Clear the recorded failures.
     Reset,
 }
 
-/// The operator's word for what may be lost.
+/// The `--accept` override, with which the operator confirms a possible data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Accept {
-    /// This node has the good data at the very first start.
+    /// At the first start, use this node's data as the initial copy.
     First,
-    /// What the other node acknowledged since.
+    /// Accept the loss of the writes that the peer has acknowledged since this copy became
+    /// outdated.
     Outdated,
-    /// Half a copy.
+    /// Accept a copy that is only partially synchronised.
     Inconsistent,
-    /// The other one of two histories.
+    /// After a split brain, accept the loss of the other node's changes.
     Split,
 }
 
 impl Accept {
-    /// As it is typed.
-    pub fn word(self) -> &'static str {
+    /// Returns the value as it is given on the command line.
+    pub fn as_str(self) -> &'static str {
         match self {
             Accept::First => "first",
             Accept::Outdated => "outdated",
@@ -139,33 +144,33 @@ impl Accept {
     }
 }
 
-/// The events as the table names them.
+/// The kinds of events on which the rows of the transition table match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Trigger {
-    /// Whatever happened: what is known holds now.
-    Look,
-    /// The phase's clock ran out.
+    /// Fires after every event, so that the row is taken whenever its guard holds.
+    Evaluate,
+    /// The timer of the current phase has expired.
     Timeout,
     /// [`Event::InSync`]
     InSync,
-    /// [`Event::Holding`]
-    Holding,
+    /// [`Event::Suspended`]
+    Suspended,
     /// [`Event::Degraded`]
     Degraded,
     /// [`Event::Refused`]
     Refused,
-    /// [`Event::HeldTooLong`]
-    HeldTooLong,
+    /// [`Event::SuspendTimeout`]
+    SuspendTimeout,
     /// [`Event::FenceFailed`]
     FenceFailed,
     /// [`Event::EngineUp`]
     EngineUp,
     /// [`Event::EngineDied`]
     EngineDied,
-    /// [`Event::FollowRefused`]
-    FollowRefused,
-    /// [`Event::Sealed`]
-    Sealed,
+    /// [`Event::SessionRefused`]
+    SessionRefused,
+    /// [`Event::Quiesced`]
+    Quiesced,
     /// [`Event::Granted`]
     Granted,
     /// [`Event::Consented`]
@@ -178,7 +183,7 @@ pub enum Trigger {
     AppFailed,
     /// [`Event::AppStopped`]
     AppStopped,
-    /// [`Event::Replication`] is over.
+    /// [`Event::Replication`] reported the end of the session.
     ReplicationLost,
     /// [`OnFailure::Failover`]
     CheckFailover,
@@ -201,21 +206,21 @@ pub enum Trigger {
 }
 
 impl Trigger {
-    /// For the document.
-    pub fn words(self) -> &'static str {
+    /// Returns the label for the generated documentation.
+    pub fn label(self) -> &'static str {
         match self {
-            Trigger::Look => "(holds)",
-            Trigger::Timeout => "clock ran out",
+            Trigger::Evaluate => "(no event)",
+            Trigger::Timeout => "timer expired",
             Trigger::InSync => "in sync",
-            Trigger::Holding => "secondary lost, replies held",
-            Trigger::Degraded => "granted to go on alone",
+            Trigger::Suspended => "secondary lost, I/O suspended",
+            Trigger::Degraded => "degraded mode granted",
             Trigger::Refused => "refused",
-            Trigger::HeldTooLong => "held too long",
+            Trigger::SuspendTimeout => "suspend timeout",
             Trigger::FenceFailed => "fencing failed",
             Trigger::EngineUp => "engine up",
             Trigger::EngineDied => "engine died",
-            Trigger::FollowRefused => "session refused",
-            Trigger::Sealed => "sealed",
+            Trigger::SessionRefused => "session refused",
+            Trigger::Quiesced => "quiesced",
             Trigger::Granted => "granted",
             Trigger::Consented => "consented",
             Trigger::PeerClean => "both clean",
@@ -236,102 +241,108 @@ impl Trigger {
     }
 }
 
-/// One thing to do. Those that take time are answered by an event.
+/// An action for the I/O layer. An action that takes time reports its result as an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Start the engine as secondary and take what the primary sends (→ in sync, engine died, follow refused).
-    Follow,
-    /// The same; what only this node has is kept as a tree and given up.
-    FollowKeeping,
-    /// Close the session as one who leaves: the primary asks for consent at once instead of waiting for silence.
-    Leave,
-    /// End the engine. Done when the action returns.
+    /// Start the engine as secondary and replicate from the primary. Results in `InSync`,
+    /// `EngineDied` or `SessionRefused`.
+    StartSecondary,
+    /// Like `StartSecondary`, but changes that only this node has are saved as a conflict copy and
+    /// then overwritten.
+    StartSecondaryWithConflictCopy,
+    /// Close the session cleanly, so that the primary requests consent immediately instead of
+    /// waiting for a timeout.
+    CloseSession,
+    /// Stop the engine. It has exited when the action returns.
     StopEngine,
-    /// Take and acknowledge nothing any more, drain, unmount or end the session, flush (→ sealed).
-    Seal,
-    /// Record the intent and ask (→ granted, refused).
-    Ask,
-    /// Ask no more. The intent stays on disk.
-    StopAsking,
-    /// Run the command that makes sure the other node is off, if one is configured and the request has not run it.
+    /// Stop accepting and acknowledging operations, drain, unmount or close the session, and flush.
+    /// Results in `Quiesced`.
+    Quiesce,
+    /// Record the promotion intent and request the grant. Results in `Granted` or `Refused`.
+    RequestPromotion,
+    /// Cancel the promotion request. The intent stays on disk.
+    CancelPromotionRequest,
+    /// Run the fence agent, if one is configured and the promotion request has not already run it.
     FencePeer,
-    /// Record the new generation, then start the engine as primary (→ engine up, engine died).
+    /// Record the new generation, then start the engine as primary. Results in `EngineUp` or
+    /// `EngineDied`.
     PromoteEngine,
-    /// The very first start: make the set and its first generation.
+    /// At the first start, create the replica set and its first generation.
     CreateSet,
-    /// The operator has accepted what is lost: overrule the quorum's record, and let the new generation supersede what is
-    /// known of the peer's.
-    Overrule,
-    /// This node's data has lost: record it as outdated.
+    /// Override the quorum's record, because the operator has accepted the data loss. The new
+    /// generation supersedes all known generations of the peer.
+    OverrideQuorum,
+    /// Record this node's data as outdated, because it has been superseded.
     RecordOutdated,
-    /// Put the virtual addresses on and announce them.
+    /// Add and announce the virtual addresses.
     AddAddresses,
-    /// Take the virtual addresses away.
+    /// Remove the virtual addresses.
     RemoveAddresses,
-    /// Start the application (→ started, failed).
+    /// Start the application. Results in `AppStarted` or `AppFailed`.
     StartApplication,
-    /// Stop the application (→ stopped).
+    /// Stop the application. Results in `AppStopped`.
     StopApplication,
-    /// Kill what did not stop, and what holds the directories (→ stopped).
+    /// Kill the processes that did not stop and those that still use the directories. Results in
+    /// `AppStopped`.
     KillApplication,
-    /// Answer nothing that the application asks for.
+    /// Stop replying to the application's requests.
     StopAcknowledging,
-    /// Answer everything with EIO, so that what waits can be killed.
-    AnswerErrors,
-    /// Tell the peer that it may take over. The facts say so as well.
+    /// Fail all requests with `EIO`, so that blocked processes can be killed.
+    FailRequests,
+    /// Notify the peer that it may take over. The advertised state also contains the offer.
     Offer,
-    /// Tell the operator that the command is refused, with the row's reason.
+    /// Refuse the operator's command with the row's reason.
     Refuse,
-    /// Count a failure of the application.
-    Count,
-    /// Do nothing for a moment, so that what fails at once is not tried at once.
-    Rest,
-    /// When this is over, stay stopped.
+    /// Record a failure of the application.
+    RecordFailure,
+    /// Wait briefly, so that an operation that fails immediately is not retried in a tight loop.
+    Backoff,
+    /// Remain stopped when the current transition completes.
     ThenStop,
-    /// Start the phase's clock.
-    After(Timer),
+    /// Start the timer of the phase.
+    StartTimer(Timer),
 }
 
-/// How long a phase may take.
+/// A timer that limits the duration of a phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timer {
-    /// `start_timeout`.
+    /// The application's `start_timeout`.
     Start,
-    /// `stop_timeout`.
+    /// The application's `stop_timeout`.
     Stop,
-    /// For draining: what flows at the end of a stop is the last seconds' writes.
-    Seal,
-    /// For the peer to take what it is offered.
+    /// The time allowed for draining, which covers the writes of the last few seconds.
+    Quiesce,
+    /// The time allowed for the peer to accept an offered primary role.
     Offer,
-    /// Until the preferred node is returned to.
+    /// The delay before failing back to the preferred node.
     Settle,
-    /// Before the next start of an application that fails again and again.
-    Pause,
+    /// The delay before restarting an application that fails repeatedly.
+    RestartDelay,
 }
 
 impl Action {
-    /// Done by the machine itself.
-    pub fn internal(self) -> bool {
+    /// Returns true if the state machine performs the action itself.
+    pub fn is_internal(self) -> bool {
         matches!(
             self,
-            Action::Count | Action::Rest | Action::ThenStop | Action::After(_)
+            Action::RecordFailure | Action::Backoff | Action::ThenStop | Action::StartTimer(_)
         )
     }
 
-    /// For the document.
-    pub fn words(self) -> &'static str {
+    /// Returns the label for the generated documentation and the module log.
+    pub fn label(self) -> &'static str {
         match self {
-            Action::Follow => "follow",
-            Action::FollowKeeping => "follow, keep own changes",
-            Action::Leave => "leave",
+            Action::StartSecondary => "start secondary",
+            Action::StartSecondaryWithConflictCopy => "start secondary, save conflict copy",
+            Action::CloseSession => "close session",
             Action::StopEngine => "stop engine",
-            Action::Seal => "seal",
-            Action::Ask => "ask",
-            Action::StopAsking => "stop asking",
+            Action::Quiesce => "quiesce",
+            Action::RequestPromotion => "request promotion",
+            Action::CancelPromotionRequest => "cancel promotion request",
             Action::FencePeer => "fence peer",
             Action::PromoteEngine => "promote engine",
-            Action::CreateSet => "create set",
-            Action::Overrule => "overrule",
+            Action::CreateSet => "create replica set",
+            Action::OverrideQuorum => "override quorum",
             Action::RecordOutdated => "record outdated",
             Action::AddAddresses => "add addresses",
             Action::RemoveAddresses => "remove addresses",
@@ -339,18 +350,18 @@ impl Action {
             Action::StopApplication => "stop application",
             Action::KillApplication => "kill application",
             Action::StopAcknowledging => "stop acknowledging",
-            Action::AnswerErrors => "answer EIO",
-            Action::Offer => "offer",
+            Action::FailRequests => "fail requests with EIO",
+            Action::Offer => "offer primary role",
             Action::Refuse => "refuse command",
-            Action::Count => "count",
-            Action::Rest => "rest",
+            Action::RecordFailure => "record failure",
+            Action::Backoff => "back off",
             Action::ThenStop => "then stop",
-            Action::After(Timer::Start) => "clock: start",
-            Action::After(Timer::Stop) => "clock: stop",
-            Action::After(Timer::Seal) => "clock: seal",
-            Action::After(Timer::Offer) => "clock: offer",
-            Action::After(Timer::Settle) => "clock: settle",
-            Action::After(Timer::Pause) => "clock: pause",
+            Action::StartTimer(Timer::Start) => "timer: start",
+            Action::StartTimer(Timer::Stop) => "timer: stop",
+            Action::StartTimer(Timer::Quiesce) => "timer: quiesce",
+            Action::StartTimer(Timer::Offer) => "timer: offer",
+            Action::StartTimer(Timer::Settle) => "timer: settle",
+            Action::StartTimer(Timer::RestartDelay) => "timer: restart delay",
         }
     }
 }

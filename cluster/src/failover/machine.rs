@@ -1,54 +1,56 @@
-//! Keeps what is known, finds the row, tells what to do.
+//! The interpreter of the transition table. It tracks the known state, selects the matching row and
+//! returns its actions.
 
 use super::Policy;
 use super::event::{Action, Timer};
-use super::event::{Command, Event, Facts, OnFailure, Trigger};
+use super::event::{AdvertisedState, Command, Event, OnFailure, Trigger};
 use super::table::{self, Row};
 use super::view;
-use super::view::{Culprit, Trouble, View};
+use super::view::{FailedComponent, LastFailure, View};
 use super::{Phase, State};
 use crate::heartbeat::Presence;
-use crate::replica::Data;
+use crate::replica::DataState;
 use crate::{Moment, NodeId};
 use std::sync::Arc;
 
-/// Rows that one event may lead through. More would be rows that chase each other.
-const MOST_STEPS: usize = 8;
+/// The maximum number of transitions that one event may cause. More would indicate a cycle in the
+/// table.
+const MAX_STEPS: usize = 8;
 
-/// One row that was taken.
+/// One transition that was taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// From where.
+    /// The phase before the transition.
     pub from: Phase,
-    /// To where.
+    /// The phase after the transition.
     pub to: Phase,
-    /// The state that is shown now.
+    /// The externally visible state after the transition.
     pub state: State,
-    /// What to do, in this order.
+    /// The actions to perform, in order.
     pub actions: Vec<Action>,
-    /// Why, in the operator's words.
+    /// The reason, as a message for the operator.
     pub reason: String,
-    /// The same for machines, stable.
+    /// The stable, machine-readable reason.
     pub reason_code: &'static str,
 }
 
 impl Step {
-    /// The command was refused.
-    pub fn refused(&self) -> bool {
+    /// Returns true if the step refuses an operator command.
+    pub fn is_refusal(&self) -> bool {
         self.actions.contains(&Action::Refuse)
     }
 
-    /// What follows from it, for people.
+    /// Returns a human-readable list of the step's actions.
     pub fn consequence(&self) -> String {
         self.actions
             .iter()
-            .map(|action| action.words())
+            .map(|action| action.label())
             .collect::<Vec<_>>()
             .join(", ")
     }
 }
 
-/// The machine of one module on one node.
+/// The failover state machine of one module on one node.
 #[derive(Clone, Debug)]
 pub struct Machine {
     rows: Arc<[Row]>,
@@ -60,12 +62,12 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A module that is stopped. `peer_name` is for sentences.
+    /// Creates the machine for a stopped module. `peer_name` is used in messages.
     pub fn new(node: NodeId, peer_name: &str, policy: Policy, now: Moment) -> Machine {
         Machine::with_rows(table::rows().into(), node, peer_name, policy, now)
     }
 
-    /// With another table: tests try known-bad ones.
+    /// Like `new`, with a custom table. Tests use it to run tables with known defects.
     pub fn with_rows(
         rows: Arc<[Row]>,
         node: NodeId,
@@ -84,12 +86,13 @@ impl Machine {
         }
     }
 
-    /// A daemon that starts anew finds the module as it is: the engine and the application went on without it.
-    pub fn found(&mut self, phase: Phase, in_sync: bool, reason: &str, code: &'static str) {
+    /// Restores the state of a module whose engine and application kept running while the daemon
+    /// restarted.
+    pub fn restore(&mut self, phase: Phase, in_sync: bool, reason: &str, code: &'static str) {
         self.view.phase = phase;
         self.view.in_sync = in_sync;
         self.view.replication = in_sync || phase == Phase::Joining;
-        self.view.live = phase == Phase::Second;
+        self.view.was_in_sync = phase == Phase::Second;
         self.reason = reason.to_owned();
         self.code = code;
         self.deadline = match phase {
@@ -99,52 +102,52 @@ impl Machine {
         };
     }
 
-    /// Where it is.
+    /// Returns the current phase.
     pub fn phase(&self) -> Phase {
         self.view.phase
     }
 
-    /// What is known.
+    /// Returns the state that guards are evaluated against.
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// For tests that begin in the middle.
+    /// Gives tests access to the state, so that they can start in any phase.
     #[cfg(test)]
     pub(super) fn view_mut(&mut self) -> &mut View {
         &mut self.view
     }
 
-    /// What the peer is to be told.
-    pub fn facts(&self) -> Facts {
-        self.view.facts()
+    /// Returns the state to advertise to the peer.
+    pub fn advertised_state(&self) -> AdvertisedState {
+        self.view.advertised_state()
     }
 
-    /// Why it is where it is, and the stable code of that.
+    /// Returns the reason for the current state, and its stable code.
     pub fn reason(&self) -> (&str, &'static str) {
         (&self.reason, self.code)
     }
 
-    /// Takes in what happened at `now`.
-    pub fn on(&mut self, now: Moment, event: Event) -> Vec<Step> {
+    /// Processes an event that occurred at `now`, and returns the resulting transitions.
+    pub fn handle_event(&mut self, now: Moment, event: Event) -> Vec<Step> {
         self.view.now = now;
         let mut steps = Vec::new();
-        if let Some(trigger) = self.note(event) {
+        if let Some(trigger) = self.apply_event(event) {
             self.fire(trigger, &mut steps);
         }
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             self.deadline = None;
             if self.view.phase == Phase::Starting {
-                self.view.trouble = Some(Trouble {
-                    of: Culprit::Application,
-                    why: "the application did not start in time".into(),
+                self.view.last_failure = Some(LastFailure {
+                    component: FailedComponent::Application,
+                    reason: "the application did not start in time".into(),
                 });
             }
             self.fire(Trigger::Timeout, &mut steps);
         }
-        while steps.len() < MOST_STEPS {
+        while steps.len() < MAX_STEPS {
             let phase = self.view.phase;
-            self.fire(Trigger::Look, &mut steps);
+            self.fire(Trigger::Evaluate, &mut steps);
             if self.view.phase == phase {
                 break;
             }
@@ -153,134 +156,138 @@ impl Machine {
         steps
     }
 
-    /// Keeps what an event says, and names it for the table.
-    fn note(&mut self, event: Event) -> Option<Trigger> {
-        self.remember(&event);
+    /// Updates the view from an event, and returns the trigger for the table, if any.
+    fn apply_event(&mut self, event: Event) -> Option<Trigger> {
+        self.track_last_failure(&event);
         let view = &mut self.view;
         match event {
             Event::Tick => None,
             Event::Replica(replica) => {
-                view.live &= replica.data == Data::Uptodate;
+                view.was_in_sync &= replica.data == DataState::Uptodate;
                 view.replica = replica;
                 None
             }
-            Event::Peer(facts) => {
-                view.peer = Some(facts);
+            Event::Peer(advertised) => {
+                view.peer = Some(advertised);
                 None
             }
             Event::Presence(presence) => {
                 if view.presence != presence {
-                    view.lost_at = (view.presence == Presence::Heard).then_some(view.now);
+                    view.lost_at = (view.presence == Presence::Reachable).then_some(view.now);
                 }
                 view.presence = presence;
                 None
             }
             Event::Steady(steady) => {
-                view.steady = steady;
+                view.peer_is_stable = steady;
                 None
             }
-            Event::Replication(there) => {
-                let lost = view.replication && !there;
-                view.replication = there;
-                view.in_sync &= there;
+            Event::Replication(connected) => {
+                let lost = view.replication && !connected;
+                view.replication = connected;
+                view.in_sync &= connected;
                 lost.then_some(Trigger::ReplicationLost)
             }
             Event::InSync => {
                 view.in_sync = true;
                 view.replication = true;
-                view.live = !view.phase.leads();
-                view.handed &= matches!(view.phase, Phase::HandStop | Phase::Returning);
+                view.was_in_sync = !view.phase.is_primary();
+                view.was_handed_over &= matches!(view.phase, Phase::HandStop | Phase::Returning);
                 Some(Trigger::InSync)
             }
-            Event::Holding(why) => {
+            Event::Suspended(reason) => {
                 view.in_sync = false;
                 view.replication = false;
-                view.why = why;
-                Some(Trigger::Holding)
+                view.last_reason = reason;
+                Some(Trigger::Suspended)
             }
             Event::Degraded => {
                 view.in_sync = false;
                 Some(Trigger::Degraded)
             }
-            Event::Refused(why) => self.why(why, Trigger::Refused),
-            Event::HeldTooLong => Some(Trigger::HeldTooLong),
-            Event::FenceFailed(err) => self.why(err, Trigger::FenceFailed),
+            Event::Refused(reason) => self.trigger_with_reason(reason, Trigger::Refused),
+            Event::SuspendTimeout => Some(Trigger::SuspendTimeout),
+            Event::FenceFailed(err) => self.trigger_with_reason(err, Trigger::FenceFailed),
             Event::EngineUp => Some(Trigger::EngineUp),
-            Event::EngineDied(why) => {
+            Event::EngineDied(reason) => {
                 view.replication = false;
-                view.live = false;
-                self.why(why, Trigger::EngineDied)
+                view.was_in_sync = false;
+                self.trigger_with_reason(reason, Trigger::EngineDied)
             }
-            Event::FollowRefused(why) => self.why(why, Trigger::FollowRefused),
-            Event::Sealed => {
+            Event::SessionRefused(reason) => {
+                self.trigger_with_reason(reason, Trigger::SessionRefused)
+            }
+            Event::Quiesced => {
                 view.replication = false;
-                Some(Trigger::Sealed)
+                Some(Trigger::Quiesced)
             }
             Event::Granted => Some(Trigger::Granted),
             Event::Consented => Some(Trigger::Consented),
             Event::PeerClean => Some(Trigger::PeerClean),
             Event::AppStarted => Some(Trigger::AppStarted),
-            Event::AppFailed(why) => self.why(why, Trigger::AppFailed),
+            Event::AppFailed(reason) => self.trigger_with_reason(reason, Trigger::AppFailed),
             Event::AppStopped => Some(Trigger::AppStopped),
-            Event::CheckFailed(name, wants) => {
-                let trigger = match wants {
+            Event::CheckFailed(name, on_failure) => {
+                let trigger = match on_failure {
                     OnFailure::Failover => Trigger::CheckFailover,
                     OnFailure::Stop => Trigger::CheckStop,
                     OnFailure::Wait => Trigger::CheckWait,
                 };
-                if wants == OnFailure::Wait {
-                    view.check = Some(name.clone());
+                if on_failure == OnFailure::Wait {
+                    view.blocking_check = Some(name.clone());
                 }
-                self.why(name, trigger)
+                self.trigger_with_reason(name, trigger)
             }
-            Event::ChecksWell => {
-                view.check = None;
+            Event::ChecksPassed => {
+                view.blocking_check = None;
                 None
             }
-            Event::Replaced(words) => {
-                view.replaced = Some(words);
+            Event::Replaced(message) => {
+                view.replaced = Some(message);
                 None
             }
             Event::PeerStale(stale) => {
-                view.peer_stale = stale;
+                view.peer_config_differs = stale;
                 None
             }
             Event::Verifying(is_verifying) => {
                 view.is_verifying = is_verifying;
                 None
             }
-            Event::PeerForgotten => {
+            Event::PeerReplaced => {
                 view.peer = None;
                 None
             }
-            Event::Command(command) => self.command(command),
+            Event::Command(command) => self.apply_command(command),
         }
     }
 
-    /// What went wrong stays until it is cured, or until an operator orders something else: what follows from it has other
-    /// reasons, and would hide it.
-    fn remember(&mut self, event: &Event) {
-        let departs = self.view.phase.departing();
-        let known = &mut self.view.trouble;
-        let trouble = |of: Culprit, why: &str| {
-            Some(Trouble {
-                of,
-                why: why.to_owned(),
+    /// Tracks the last failure. It is kept until it is resolved or the operator issues another
+    /// command, because the reasons of subsequent transitions would otherwise hide it.
+    fn track_last_failure(&mut self, event: &Event) {
+        let is_departing = self.view.phase.is_departing();
+        let last_failure = &mut self.view.last_failure;
+        let trouble = |culprit: FailedComponent, reason: &str| {
+            Some(LastFailure {
+                component: culprit,
+                reason: reason.to_owned(),
             })
         };
         match event {
-            // What fails while it is being stopped is no trouble.
+            // Ignore failures while the module is stopping.
             Event::AppFailed(_)
             | Event::CheckFailed(..)
             | Event::EngineDied(_)
-            | Event::FollowRefused(_)
-                if departs => {}
-            Event::AppFailed(why) => *known = trouble(Culprit::Application, why),
-            Event::CheckFailed(name, _) => {
-                *known = trouble(Culprit::Check, &format!("check {name} fails"))
+            | Event::SessionRefused(_)
+                if is_departing => {}
+            Event::AppFailed(reason) => {
+                *last_failure = trouble(FailedComponent::Application, reason)
             }
-            Event::EngineDied(why) | Event::FollowRefused(why) => {
-                *known = trouble(Culprit::Copy, why)
+            Event::CheckFailed(name, _) => {
+                *last_failure = trouble(FailedComponent::Check, &format!("check {name} fails"))
+            }
+            Event::EngineDied(reason) | Event::SessionRefused(reason) => {
+                *last_failure = trouble(FailedComponent::Copy, reason)
             }
             Event::AppStarted
             | Event::Command(
@@ -289,35 +296,35 @@ impl Machine {
                 | Command::StopAll
                 | Command::Restart
                 | Command::Promote(_),
-            ) => *known = None,
+            ) => *last_failure = None,
             Event::InSync | Event::EngineUp | Event::Replication(true)
-                if known
+                if last_failure
                     .as_ref()
-                    .is_some_and(|trouble| trouble.of == Culprit::Copy) =>
+                    .is_some_and(|trouble| trouble.component == FailedComponent::Copy) =>
             {
-                *known = None
+                *last_failure = None
             }
-            Event::ChecksWell
-                if known
+            Event::ChecksPassed
+                if last_failure
                     .as_ref()
-                    .is_some_and(|trouble| trouble.of == Culprit::Check) =>
+                    .is_some_and(|trouble| trouble.component == FailedComponent::Check) =>
             {
-                *known = None
+                *last_failure = None
             }
             _ => {}
         }
     }
 
-    fn why(&mut self, why: String, trigger: Trigger) -> Option<Trigger> {
-        self.view.why = why;
+    fn trigger_with_reason(&mut self, reason: String, trigger: Trigger) -> Option<Trigger> {
+        self.view.last_reason = reason;
         Some(trigger)
     }
 
-    fn command(&mut self, command: Command) -> Option<Trigger> {
+    fn apply_command(&mut self, command: Command) -> Option<Trigger> {
         let view = &mut self.view;
         match command {
             Command::Start => {
-                view.then_stop = false;
+                view.stop_requested = false;
                 view.stops_all = false;
                 Some(Trigger::Start)
             }
@@ -331,8 +338,8 @@ impl Machine {
                 view.accept = accept;
                 Some(Trigger::Promote)
             }
-            Command::Failover(on) => {
-                view.policy.failover = on;
+            Command::Failover(handle_event) => {
+                view.policy.failover = handle_event;
                 None
             }
             Command::Restart => Some(Trigger::Restart),
@@ -344,35 +351,38 @@ impl Machine {
     }
 
     fn fire(&mut self, trigger: Trigger, steps: &mut Vec<Step>) {
-        let fits = |row: &&Row| {
+        let matches_row = |row: &&Row| {
             row.on == trigger && row.from.contains(&self.view.phase) && (row.when.test)(&self.view)
         };
-        let Some(&row) = self.rows.iter().find(fits) else {
-            // An engine that died was in sync until the peer is told otherwise by what follows.
+        let Some(&row) = self.rows.iter().find(matches_row) else {
+            // No row matches. An engine that died still counts as in sync until a later transition
+            // notifies the peer.
             return;
         };
         let from = self.view.phase;
         let to = row.to.unwrap_or(from);
-        // What only says again what is known is no step.
-        if to == from && row.code == self.code && row.actions.iter().all(|action| action.internal())
+        // A row that only repeats the current state produces no step.
+        if to == from
+            && row.code == self.code
+            && row.actions.iter().all(|action| action.is_internal())
         {
-            self.internal(row.actions);
+            self.run_internal_actions(row.actions);
             return;
         }
-        let reason = self.words(row.because);
+        let reason = self.render_reason(row.because);
         if !row.actions.contains(&Action::Refuse) {
             self.reason.clone_from(&reason);
             self.code = row.code;
         }
         if to != from {
-            self.enter(to);
+            self.enter_phase(to);
         }
-        self.internal(row.actions);
+        self.run_internal_actions(row.actions);
         let actions = row
             .actions
             .iter()
             .copied()
-            .filter(|action| !action.internal())
+            .filter(|action| !action.is_internal())
             .collect();
         steps.push(Step {
             from,
@@ -384,85 +394,89 @@ impl Machine {
         });
     }
 
-    fn enter(&mut self, to: Phase) {
+    fn enter_phase(&mut self, to: Phase) {
         let view = &mut self.view;
         if to == Phase::Waiting
             || to == Phase::Stopped
             || to == Phase::HandOffer
             || to == Phase::StopSeal
         {
-            // The engine is gone or about to.
+            // The engine has exited or is about to.
             view.in_sync = false;
             view.replication = false;
         }
         if to == Phase::Joining && view.phase == Phase::Waiting {
-            view.live = false;
+            view.was_in_sync = false;
         }
         if to == Phase::Asking {
-            view.handed = view.heard().is_some_and(|facts| facts.offers);
+            view.was_handed_over = view
+                .reachable_peer()
+                .is_some_and(|advertised| advertised.offers);
         }
         if to == Phase::Stopped || to == Phase::Waiting {
-            view.then_stop = false;
-            view.handed = false;
+            view.stop_requested = false;
+            view.was_handed_over = false;
         }
         view.phase = to;
         self.deadline = None;
     }
 
-    fn internal(&mut self, actions: &[Action]) {
+    fn run_internal_actions(&mut self, actions: &[Action]) {
         let now = self.view.now;
         for action in actions {
             match action {
-                Action::Count => self.view.restart_budget.count(now),
-                Action::Rest => self.view.rest_until = now + self.view.policy.rest(),
-                Action::ThenStop => self.view.then_stop = true,
-                Action::After(Timer::Pause) => {
-                    self.deadline = Some(self.view.restart_budget.not_before())
+                Action::RecordFailure => self.view.restart_budget.record_failure(now),
+                Action::Backoff => self.view.backoff_until = now + self.view.policy.retry_backoff(),
+                Action::ThenStop => self.view.stop_requested = true,
+                Action::StartTimer(Timer::RestartDelay) => {
+                    self.deadline = Some(self.view.restart_budget.next_start_at())
                 }
-                Action::After(timer) => self.deadline = Some(now + self.view.policy.time(*timer)),
+                Action::StartTimer(timer) => {
+                    self.deadline = Some(now + self.view.policy.timer_duration(*timer))
+                }
                 _ => {}
             }
         }
     }
 
-    fn words(&self, template: &str) -> String {
+    fn render_reason(&self, template: &str) -> String {
         let view = &self.view;
-        let word = view
+        let accept_value = view
             .accept
-            .or_else(|| view.needed())
-            .map_or("nothing", |accept| accept.word());
+            .or_else(|| view.required_accept())
+            .map_or("nothing", |accept| accept.as_str());
         let pause = view
             .restart_budget
-            .not_before()
+            .next_start_at()
             .saturating_sub(view.now)
             .as_secs_f64()
             .ceil();
-        let check = view.check.as_deref().unwrap_or(&view.why);
+        let check = view.blocking_check.as_deref().unwrap_or(&view.last_reason);
         template
             .replace("{peer}", &self.peer_name)
             .replace(
                 "{quorum}",
-                view.quorum().replace("node", &self.peer_name).as_str(),
+                view.quorum_name().replace("node", &self.peer_name).as_str(),
             )
             .replace(
                 "{trouble}",
-                view.trouble
+                view.last_failure
                     .as_ref()
-                    .map_or("failed too often", |trouble| &trouble.why),
+                    .map_or("failed too often", |trouble| &trouble.reason),
             )
-            .replace("{why}", &view.why)
-            .replace("{word}", word)
+            .replace("{why}", &view.last_reason)
+            .replace("{word}", accept_value)
             .replace("{pause}", &pause.to_string())
             .replace("{check}", check)
             .replace("{replaced}", view.replaced.as_deref().unwrap_or_default())
     }
 
-    /// Whether a guard holds now: for `can_fail_over` and dry runs.
-    pub fn holds(&self, guard: view::Guard) -> bool {
+    /// Returns true if the guard currently holds. Used for `can_fail_over` and dry runs.
+    pub fn guard_holds(&self, guard: view::Guard) -> bool {
         (guard.test)(&self.view)
     }
 
-    /// Whether the peer is heard.
+    /// Returns the reachability of the peer.
     pub fn presence(&self) -> Presence {
         self.view.presence
     }

@@ -1,6 +1,10 @@
-//! What one node does with one module: one table ([`table`]) of state, event and guard → next state, actions and the
-//! reason in the operator's words. [`Machine`] keeps what is known, finds the row, and returns what to do; the shell does
-//! it and tells what came of it. Here: the states, what the configuration says, and the budget of restarts.
+//! The failover state machine of one module on one node.
+//!
+//! A single transition table ([`table`]) maps a phase, an event and a guard to the next phase, the
+//! actions and a reason for the operator. [`Machine`] tracks the known state, selects the row and
+//! returns the actions. The I/O layer performs them and reports the results as events.
+//!
+//! This file defines the states, the configured policy and the restart budget.
 
 mod event;
 mod machine;
@@ -9,10 +13,10 @@ pub mod table;
 mod tests;
 mod view;
 
-pub use event::{Accept, Action, Command, Event, Facts, OnFailure, Timer, Trigger};
+pub use event::{Accept, Action, AdvertisedState, Command, Event, OnFailure, Timer, Trigger};
 pub use machine::{Machine, Step};
 pub use table::{Row, document};
-pub use view::{Culprit, Guard, Trouble, View};
+pub use view::{FailedComponent, Guard, LastFailure, View};
 
 use crate::heartbeat::Profile;
 use crate::quorum::QuorumKind;
@@ -22,25 +26,25 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// State of a mirror module on a node, in the words of the contract.
+/// The externally visible state of a mirror module on a node. The names are a stable interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum State {
-    /// Not started.
+    /// The module is stopped.
     Stop,
-    /// Started, and serves nothing.
+    /// The module is started but is not serving.
     Wait,
-    /// Serves without a secondary that has everything.
+    /// The node is serving without an in-sync secondary (degraded).
     Alone,
-    /// Serves, and the secondary has everything.
+    /// The node is serving, and the secondary is in sync.
     Prim,
-    /// Follows a primary.
+    /// The node is replicating from a primary.
     Second,
 }
 
 impl State {
-    /// As it is printed.
-    pub fn word(self) -> &'static str {
+    /// Returns the name that status output uses.
+    pub fn as_str(self) -> &'static str {
         match self {
             State::Stop => "STOP",
             State::Wait => "WAIT",
@@ -51,23 +55,23 @@ impl State {
     }
 }
 
-/// Whether a state is what it should be.
+/// Whether a module has reached its intended state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Readiness {
-    /// As it should be.
+    /// The module is in its intended state.
     Ready,
-    /// On the way.
+    /// A transition is in progress.
     Transient,
-    /// Needs something from outside.
+    /// The module is waiting for an external event or for the operator.
     #[default]
     #[serde(other)]
     NotReady,
 }
 
 impl Readiness {
-    /// The contract's word.
-    pub fn word(self) -> &'static str {
+    /// Returns the stable name of the value.
+    pub fn as_str(self) -> &'static str {
         match self {
             Readiness::Ready => "ready",
             Readiness::Transient => "transient",
@@ -76,51 +80,52 @@ impl Readiness {
     }
 }
 
-/// Where the machine is.
+/// The internal state of the failover state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Phase {
-    /// Not started.
+    /// The module is stopped.
     Stopped,
-    /// Looks for its role.
+    /// The node is determining its role.
     Waiting,
-    /// Wants to lead; the question is out.
+    /// The node has requested promotion and is awaiting the grant.
     Asking,
-    /// May lead; the engine is being started as primary.
+    /// Promotion was granted, and the engine is starting as primary.
     Promoting,
-    /// The application is being started.
+    /// The application is starting.
     Starting,
-    /// Serves alone.
+    /// The node is serving in degraded mode.
     Alone,
-    /// Serves in sync.
+    /// The node is serving with an in-sync secondary.
     Prim,
-    /// The application is being stopped, to start again here.
+    /// The application is being stopped for a local restart.
     Restarting,
-    /// It failed again and again: the next start waits.
+    /// The application has failed repeatedly, so its next start is delayed.
     Pausing,
-    /// Follows, and does not have everything yet.
+    /// The node is a secondary that is not in sync yet.
     Joining,
-    /// Follows, and has everything.
+    /// The node is a secondary that is in sync.
     Second,
-    /// Handing over: the application stops.
+    /// Switchover: the application is stopping.
     HandStop,
-    /// Handing over: the engine takes nothing any more and drains.
+    /// Switchover: the engine accepts no more operations and is draining.
     HandSeal,
-    /// Handing over: the peer is to take it.
+    /// Switchover: the primary role has been offered to the peer.
     HandOffer,
-    /// The application cannot run here: the engine goes on without it, until the peer is in sync and takes it back.
+    /// The application cannot run here. The engine continues without it until the peer is in sync
+    /// and takes the primary role back.
     Returning,
-    /// May no longer serve.
+    /// The node has lost the right to serve and is fencing itself.
     Fencing,
-    /// Stopping: the application.
+    /// Stopping: the application is stopping.
     StopApp,
-    /// Stopping: the engine drains.
+    /// Stopping: the engine is draining.
     StopSeal,
-    /// Stopping as secondary: the primary is told.
+    /// Stopping as secondary: the primary is being notified.
     Leaving,
 }
 
 impl Phase {
-    /// All of them, in the order of the document.
+    /// All phases, in the order of the generated documentation.
     pub const ALL: [Phase; 19] = [
         Phase::Stopped,
         Phase::Waiting,
@@ -143,7 +148,8 @@ impl Phase {
         Phase::Leaving,
     ];
 
-    /// The state that is shown. `in_sync` of a primary tells PRIM from ALONE where both are possible.
+    /// Returns the externally visible state. `in_sync` selects `PRIM` or `ALONE` in the phases that
+    /// allow both.
     pub fn state(self, in_sync: bool) -> State {
         match self {
             Phase::Stopped => State::Stop,
@@ -163,7 +169,8 @@ impl Phase {
         }
     }
 
-    /// How it stands. Waiting is told from being stuck by whether anything is missing.
+    /// Returns the readiness of the phase. A phase that ends by itself is transient, and one that
+    /// needs an external event is not ready.
     pub fn readiness(self) -> Readiness {
         match self {
             Phase::Prim | Phase::Second | Phase::Alone => Readiness::Ready,
@@ -172,8 +179,8 @@ impl Phase {
         }
     }
 
-    /// The engine is, or is becoming, a primary that takes operations.
-    pub fn leads(self) -> bool {
+    /// Returns true if the engine is, or is becoming, a primary that accepts operations.
+    pub fn is_primary(self) -> bool {
         use Phase::{
             Alone, HandSeal, HandStop, Pausing, Prim, Promoting, Restarting, Returning, Starting,
             StopApp,
@@ -193,8 +200,9 @@ impl Phase {
         )
     }
 
-    /// On the way to stop, or handing over: would not take the lead.
-    pub fn departing(self) -> bool {
+    /// Returns true if the module is stopped, stopping or handing over, and therefore would not
+    /// accept promotion.
+    pub fn is_departing(self) -> bool {
         use Phase::{HandOffer, HandSeal, HandStop, Leaving, StopApp, StopSeal, Stopped};
         matches!(
             self,
@@ -203,53 +211,56 @@ impl Phase {
     }
 }
 
-/// Of one module on one node.
+/// The failover settings of one module on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Who decides between isolated nodes.
+    /// The kind of quorum that arbitrates between partitioned nodes.
     pub kind: QuorumKind,
     /// There is no quorum, and a fence agent takes its place ([`crate::quorum::fence`]).
     pub arbitrates_by_fencing: bool,
-    /// Times.
+    /// The timing profile.
     pub profile: Profile,
-    /// Automatic failover (`understudy failover on|off`).
+    /// True if automatic failover is enabled (`understudy failover on|off`).
     pub failover: bool,
-    /// The secondary may lack what an application has flushed (`ack = async`).
-    pub lags: bool,
-    /// Where the module should run.
+    /// True if the secondary may lack data that an application has flushed (`ack = async`).
+    pub is_async: bool,
+    /// The node on which the module should preferably run.
     pub preferred: Option<NodeId>,
-    /// It returns there by itself.
+    /// True if the module returns to the preferred node automatically.
     pub failback: bool,
-    /// Failures of the application within `restart_window` that are answered by a restart in place.
+    /// The number of application failures within `restart_window` that are handled by a local
+    /// restart.
     pub max_restarts: usize,
     pub restart_window: Duration,
-    /// For the application.
+    /// The time allowed for the application to start.
     pub start_timeout: Duration,
-    /// For the application.
+    /// The time allowed for the application to stop.
     pub stop_timeout: Duration,
-    /// A primary that lost its memory in sync starts without its peer, though that may have what was acknowledged from
-    /// memory and is missing here ([ADR 20](../../docs/adr/0020-a-lone-primary-after-a-power-cut-waits.md)).
+    /// If true, a primary that lost power while in sync starts without its peer, although the peer
+    /// may have acknowledged writes that never reached the local disk ([ADR
+    /// 20](../../docs/adr/0020-a-lone-primary-after-a-power-cut-waits.md)).
     pub start_after_power_cut: bool,
 }
 
 impl Policy {
-    /// A node's data as it counts against the other one's.
-    pub fn weigh(&self, mut replica: Replica) -> Replica {
-        if self.lags && replica.role == Role::Primary {
-            // What was flushed is surely on this disk only, so a power cut makes nobody else the better one.
-            (replica.whole, replica.rebooted) = (true, false);
+    /// Adjusts a node's replica state for comparison with that of the other node.
+    pub fn adjust_for_comparison(&self, mut replica: Replica) -> Replica {
+        if self.is_async && replica.role == Role::Primary {
+            // Only this disk is certain to have all flushed data, so a power cut does not make the
+            // peer's copy preferable.
+            (replica.has_all_acked_writes, replica.rebooted) = (true, false);
         }
         replica
     }
 
-    /// With the defaults of `module.toml`.
+    /// Creates a policy with the defaults of `module.toml`.
     pub fn new(kind: QuorumKind, profile: Profile) -> Policy {
         Policy {
             kind,
             arbitrates_by_fencing: false,
             profile,
             failover: true,
-            lags: false,
+            is_async: false,
             preferred: None,
             failback: false,
             max_restarts: 3,
@@ -260,81 +271,88 @@ impl Policy {
         }
     }
 
-    /// Without a memory, isolated nodes may both go on, and that is resolved by rule.
-    pub fn resolves(&self) -> bool {
-        !self.kind.remembers()
+    /// Returns true if split brain is resolved automatically by rule. That applies when the quorum
+    /// keeps no records, so that both partitioned nodes may continue.
+    pub fn resolves_split_brain(&self) -> bool {
+        !self.kind.keeps_records()
     }
 
-    /// How long a phase may take; a pause depends on what happened ([`RestartBudget::not_before`]).
-    pub fn time(&self, timer: Timer) -> Duration {
+    /// Returns the duration of a timer. The restart delay depends on the failure history instead
+    /// ([`RestartBudget::next_start_at`]).
+    pub fn timer_duration(&self, timer: Timer) -> Duration {
         match timer {
             Timer::Start => self.start_timeout,
             Timer::Stop => self.stop_timeout,
-            // The last writes of both nodes reach the disks; a disk that needs longer is a failed one.
-            Timer::Seal => Duration::from_secs(30),
-            // The peer is there and ready: it needs a few round trips.
+            // The last writes must reach both disks. A disk that takes longer is considered failed.
+            Timer::Quiesce => Duration::from_secs(30),
+            // The peer is reachable and ready, so it needs only a few round trips.
             Timer::Offer => self.profile.promote * 2,
             Timer::Settle => self.profile.settle,
-            Timer::Pause => Duration::ZERO,
+            Timer::RestartDelay => Duration::ZERO,
         }
     }
 
-    /// After something failed at once.
-    pub fn rest(&self) -> Duration {
+    /// Returns the delay before retrying an operation that failed immediately.
+    pub fn retry_backoff(&self) -> Duration {
         self.profile.degrade
     }
 }
 
-/// Most failures that are remembered: more than any configuration allows.
-const MOST: usize = 1000;
-/// Before the second restart in a row; it doubles. Three restarts outlive what is in the way for six seconds.
-const PAUSE: Duration = Duration::from_secs(2);
-/// Up to this: a service that nobody starts is away.
-const PAUSE_MOST: Duration = Duration::from_secs(30);
-/// Failures are in a row when no more than this is between them: more than the longest pause and most applications' start.
-const IN_A_ROW: Duration = Duration::from_secs(600);
+/// The maximum number of recorded failures. It exceeds what any configuration allows.
+const MAX_RECORDED_FAILURES: usize = 1000;
+/// The delay before the second consecutive restart. It doubles each time, so three restarts outlast
+/// a transient problem of six seconds.
+const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(2);
+/// The maximum restart delay. It is short, because the service is down during the delay.
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
+/// Failures count as consecutive if they are less than this far apart. It exceeds the longest
+/// restart delay plus the start time of most applications.
+const CONSECUTIVE_FAILURE_GAP: Duration = Duration::from_secs(600);
 
-/// The count.
+/// The recent application failures, which limit and delay restarts.
 #[derive(Clone, Debug, Default)]
 pub struct RestartBudget {
     failures: Vec<Moment>,
 }
 
 impl RestartBudget {
-    /// One more.
-    pub fn count(&mut self, now: Moment) {
-        if self.failures.len() == MOST {
+    /// Records a failure at `now`.
+    pub fn record_failure(&mut self, now: Moment) {
+        if self.failures.len() == MAX_RECORDED_FAILURES {
             self.failures.remove(0);
         }
         self.failures.push(now);
     }
 
-    /// How many within `window`.
-    pub fn within(&self, now: Moment, window: Duration) -> usize {
+    /// Returns the number of failures in the last `window`.
+    pub fn failures_within(&self, now: Moment, window: Duration) -> usize {
         self.failures
             .iter()
             .filter(|&&at| now.saturating_sub(at) < window)
             .count()
     }
 
-    /// The application is not started again before: after a first failure at once.
-    pub fn not_before(&self) -> Moment {
+    /// Returns the earliest time at which the application may be restarted. After a first failure,
+    /// there is no delay.
+    pub fn next_start_at(&self) -> Moment {
         let Some(&last) = self.failures.last() else {
             return Moment::ZERO;
         };
-        let again = self
+        let consecutive = self
             .failures
             .windows(2)
             .rev()
-            .take_while(|pair| pair[1].saturating_sub(pair[0]) < IN_A_ROW)
+            .take_while(|pair| pair[1].saturating_sub(pair[0]) < CONSECUTIVE_FAILURE_GAP)
             .count();
-        let doubled = again
+        let delay = consecutive
             .checked_sub(1)
-            .map_or(Duration::ZERO, |times| PAUSE * (1 << times.min(10)));
-        last + doubled.min(PAUSE_MOST)
+            .map_or(Duration::ZERO, |doublings| {
+                INITIAL_RESTART_DELAY * (1 << doublings.min(10))
+            });
+        last + delay.min(MAX_RESTART_DELAY)
     }
 
-    /// `understudy reset`.
+    /// Clears the recorded failures (`understudy reset`).
     pub fn reset(&mut self) {
         self.failures.clear();
     }

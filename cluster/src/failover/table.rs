@@ -1,15 +1,19 @@
-//! The table, and the same as a document. Rows are tried from top to bottom, and the first one whose phase, event and guard fit is taken.
-//! A row on `Look` is taken whenever it holds; one that changes nothing but the reason stays where it is.
+//! The failover transition table, and its rendering as a document.
+//!
+//! Rows are tried from top to bottom, and the first one whose phase, event and guard match is
+//! taken. A row on `Evaluate` is taken whenever its guard holds. A row without a target phase
+//! changes only the reason and runs its actions.
 
 use super::Phase::{
     self, Alone, Asking, Fencing, HandOffer, HandSeal, HandStop, Joining, Leaving, Pausing, Prim,
     Promoting, Restarting, Returning, Second, Starting, StopApp, StopSeal, Stopped, Waiting,
 };
 use super::event::Action::{
-    self, AddAddresses, After, AnswerErrors, Ask, Count, CreateSet, FencePeer, Follow,
-    FollowKeeping, KillApplication, Leave, Offer, Overrule, PromoteEngine, RecordOutdated, Refuse,
-    RemoveAddresses, Rest, Seal, StartApplication, StopAcknowledging, StopApplication, StopAsking,
-    StopEngine, ThenStop,
+    self, AddAddresses, Backoff, CancelPromotionRequest, CloseSession, CreateSet, FailRequests,
+    FencePeer, KillApplication, Offer, OverrideQuorum, PromoteEngine, Quiesce, RecordFailure,
+    RecordOutdated, Refuse, RemoveAddresses, RequestPromotion, StartApplication, StartSecondary,
+    StartSecondaryWithConflictCopy, StartTimer, StopAcknowledging, StopApplication, StopEngine,
+    ThenStop,
 };
 use super::event::{Timer, Trigger};
 use super::view::Guard;
@@ -18,19 +22,20 @@ use std::fmt::Write;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// In any of these.
+    /// The phases in which the row applies.
     pub from: &'static [Phase],
-    /// When this happens.
+    /// The event that triggers the row.
     pub on: Trigger,
-    /// And this holds.
+    /// The condition that must hold.
     pub when: Guard,
-    /// Go there; none: stay.
+    /// The next phase, or `None` to stay in the current one.
     pub to: Option<Phase>,
-    /// And do this, in this order.
+    /// The actions to perform, in order.
     pub actions: &'static [Action],
-    /// In the operator's words; `{peer}`, `{quorum}`, `{why}`, `{word}`, `{pause}` and `{check}` are filled in.
+    /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`, `{word}`,
+    /// `{pause}`, `{check}`, `{trouble}` and `{replaced}` are substituted.
     pub because: &'static str,
-    /// Stable.
+    /// The stable reason code.
     pub code: &'static str,
 }
 
@@ -47,274 +52,279 @@ macro_rules! rows_of {
         }),*]
     };
 }
-/// The application is served, or about to be.
-const SERVES: &[Phase] = &[Starting, Alone, Prim, Restarting, Pausing];
-/// The engine takes operations.
-const LEADS: &[Phase] = &[
+/// The phases in which the application is running or about to run.
+const SERVING_PHASES: &[Phase] = &[Starting, Alone, Prim, Restarting, Pausing];
+/// The phases in which the primary's engine accepts operations.
+const PRIMARY_PHASES: &[Phase] = &[
     Starting, Alone, Prim, Restarting, Pausing, HandStop, HandSeal, Returning, StopApp,
 ];
-const FOLLOWS: &[Phase] = &[Joining, Second];
+const SECONDARY_PHASES: &[Phase] = &[Joining, Second];
 
-/// Another server was put in this one's place: nothing is served here, and nothing of here is used.
+/// Rows for a server that has been replaced by another one. It serves nothing, and its data is
+/// never used.
 const REPLACED_ROWS: &[Row] = rows_of![
-    LEADS, Look, REPLACED => Some(Fencing), [StopAcknowledging, RemoveAddresses, AnswerErrors, RecordOutdated, StopApplication, After(Timer::Stop)],
+    PRIMARY_PHASES, Evaluate, REPLACED => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
         "{replaced}", "replaced";
-    &[Promoting], Look, REPLACED => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, After(Timer::Stop)], "{replaced}", "replaced";
-    &[Joining, Second], Look, REPLACED => Some(Waiting), [StopEngine, RecordOutdated], "{replaced}", "replaced";
-    &[Asking], Look, REPLACED => Some(Waiting), [StopAsking, RecordOutdated], "{replaced}", "replaced";
-    &[Waiting], Look, REPLACED => None, [], "{replaced}", "replaced";
-    &[Stopped, Waiting, Asking], Promote, REPLACED => None, [Refuse], "no promotion: {replaced}", "replaced";
+    &[Promoting], Evaluate, REPLACED => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, StartTimer(Timer::Stop)], "{replaced}", "replaced";
+    &[Joining, Second], Evaluate, REPLACED => Some(Waiting), [StopEngine, RecordOutdated], "{replaced}", "replaced";
+    &[Asking], Evaluate, REPLACED => Some(Waiting), [CancelPromotionRequest, RecordOutdated], "{replaced}", "replaced";
+    &[Waiting], Evaluate, REPLACED => None, [], "{replaced}", "replaced";
+    &[Stopped, Waiting, Asking], Promote, REPLACED => None, [Refuse], "promotion refused: {replaced}", "replaced";
 ];
 
-/// What operators order.
-const COMMANDS_ROWS: &[Row] = rows_of![
-    &[Stopped], Start, ALWAYS => Some(Waiting), [], "started: looks for {peer}", "starting";
+/// Rows for operator commands.
+const COMMAND_ROWS: &[Row] = rows_of![
+    &[Stopped], Start, ALWAYS => Some(Waiting), [], "started; looking for {peer}", "starting";
 
     &[Stopped], Stop, ALWAYS => None, [], "stopped by the operator", "stopped";
     &[Stopped], StopAll, ALWAYS => None, [], "stopped by the operator", "stopped";
     &[Waiting], Stop, ALWAYS => Some(Stopped), [], "stopped by the operator", "stopped";
     &[Waiting], StopAll, ALWAYS => Some(Stopped), [], "stopped by the operator", "stopped";
-    &[Asking], Stop, ALWAYS => Some(Stopped), [StopAsking], "stopped by the operator", "stopped";
-    &[Asking], StopAll, ALWAYS => Some(Stopped), [StopAsking], "stopped by the operator", "stopped";
-    &[Joining, Second], Stop, ALWAYS => Some(Leaving), [Leave, After(Timer::Offer)], "leaves: {peer} goes on alone", "leaving";
-    &[Joining, Second], StopAll, ALWAYS => Some(Leaving), [After(Timer::Stop)], "waits for {peer} to stop", "leaving";
-    &[Promoting], Stop, ALWAYS => Some(Fencing), [ThenStop, StopAcknowledging, RemoveAddresses, StopApplication, After(Timer::Stop)],
+    &[Asking], Stop, ALWAYS => Some(Stopped), [CancelPromotionRequest], "stopped by the operator", "stopped";
+    &[Asking], StopAll, ALWAYS => Some(Stopped), [CancelPromotionRequest], "stopped by the operator", "stopped";
+    &[Joining, Second], Stop, ALWAYS => Some(Leaving), [CloseSession, StartTimer(Timer::Offer)], "stopping; {peer} continues without a secondary", "leaving";
+    &[Joining, Second], StopAll, ALWAYS => Some(Leaving), [StartTimer(Timer::Stop)], "waiting for {peer} to stop", "leaving";
+    &[Promoting], Stop, ALWAYS => Some(Fencing), [ThenStop, StopAcknowledging, RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "stopped by the operator", "stopping";
-    &[Promoting], StopAll, ALWAYS => Some(Fencing), [ThenStop, StopAcknowledging, RemoveAddresses, StopApplication, After(Timer::Stop)],
+    &[Promoting], StopAll, ALWAYS => Some(Fencing), [ThenStop, StopAcknowledging, RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "stopped by the operator", "stopping";
-    &[Prim, Pausing], Stop, PEER_READY => Some(HandStop), [ThenStop, StopApplication, After(Timer::Stop)],
-        "stopped by the operator: {peer} takes over", "handing_over";
-    SERVES, Stop, ALWAYS => Some(StopApp), [StopApplication, After(Timer::Stop)], "stopped by the operator", "stopping";
-    SERVES, StopAll, ALWAYS => Some(StopApp), [StopApplication, After(Timer::Stop)], "stopped by the operator", "stopping";
-    &[Returning], Stop, ALWAYS => Some(StopSeal), [Seal, After(Timer::Seal)], "stopped by the operator", "stopping";
-    &[Returning], StopAll, ALWAYS => Some(StopSeal), [Seal, After(Timer::Seal)], "stopped by the operator", "stopping";
+    &[Prim, Pausing], Stop, PEER_READY => Some(HandStop), [ThenStop, StopApplication, StartTimer(Timer::Stop)],
+        "stopped by the operator; {peer} is taking over", "handing_over";
+    SERVING_PHASES, Stop, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "stopped by the operator", "stopping";
+    SERVING_PHASES, StopAll, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "stopped by the operator", "stopping";
+    &[Returning], Stop, ALWAYS => Some(StopSeal), [Quiesce, StartTimer(Timer::Quiesce)], "stopped by the operator", "stopping";
+    &[Returning], StopAll, ALWAYS => Some(StopSeal), [Quiesce, StartTimer(Timer::Quiesce)], "stopped by the operator", "stopping";
     &[HandStop, HandSeal, HandOffer, Fencing], Stop, ALWAYS => None, [ThenStop], "stopped by the operator", "stopping";
     &[HandStop, HandSeal, HandOffer, Fencing], StopAll, ALWAYS => None, [ThenStop], "stopped by the operator", "stopping";
 
-    &[Prim, Pausing], Swap, PEER_STALE => None, [Refuse],
-        "no swap: {peer} would run the module with another configuration than this node has; take it in there first: stop it there, `understudy reload`, start it",
+    &[Prim, Pausing], Swap, PEER_CONFIG_DIFFERS => None, [Refuse],
+        "switchover refused: {peer} would run the module with another configuration; apply the new one there first: stop the module there, run `understudy reload`, and start it",
         "other_configuration";
-    &[Prim, Pausing], Swap, PEER_READY => Some(HandStop), [StopApplication, After(Timer::Stop)], "swap: the application stops", "swap";
+    &[Prim, Pausing], Swap, PEER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)], "switchover: stopping the application", "swap";
     &[Stopped, Waiting, Asking, Promoting, Starting, Alone, Prim, Restarting, Pausing, Joining, Second, HandStop, HandSeal, HandOffer, Returning, Fencing,
         StopApp, StopSeal, Leaving],
-        Swap, ALWAYS => None, [Refuse], "no swap: this node is not a primary with a ready secondary", "swap_not_ready";
+        Swap, ALWAYS => None, [Refuse], "switchover refused: this node is not a primary with a ready secondary", "swap_not_ready";
 
-    &[Returning, Pausing], Restart, ALWAYS => Some(Starting), [StartApplication, After(Timer::Start)], "restart by the operator", "restart";
-    &[Alone, Prim], Restart, ALWAYS => Some(Restarting), [StopApplication, After(Timer::Stop)], "restart by the operator", "restart";
+    &[Returning, Pausing], Restart, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restart requested by the operator", "restart";
+    &[Alone, Prim], Restart, ALWAYS => Some(Restarting), [StopApplication, StartTimer(Timer::Stop)], "restart requested by the operator", "restart";
 
     &[Stopped, Waiting], Promote, ACCEPT_FIRST => Some(Promoting), [CreateSet, FencePeer, PromoteEngine],
-        "first start: the operator named this side", "first_start";
-    &[Alone, Prim], Promote, ACCEPT_SPLIT_SERVING => None, [Overrule], "the operator chose this history", "split_accepted";
-    &[Stopped, Waiting, Asking], Promote, PEER_HAS_IT => None, [Refuse], "no promotion: {peer} serves; stop it there, or swap", "peer_serves";
-    &[Joining, Second], Promote, ALWAYS => None, [Refuse], "no promotion: this node follows {peer}; swap, or stop it there first", "follows";
-    &[Returning], Promote, ALWAYS => None, [Refuse], "no promotion: this node has the lead; restart the application here, or wait for {peer}", "serves";
-    SERVES, Promote, ALWAYS => None, [Refuse], "no promotion: this node serves already", "serves";
-    &[Stopped], Promote, ALWAYS => None, [Refuse], "no promotion: the module is stopped; start it first", "stopped";
-    &[Waiting, Asking], Promote, WORD_FITS => Some(Promoting), [StopAsking, Overrule, FencePeer, PromoteEngine],
-        "the operator accepts: {word}", "accepted";
-    &[Waiting], Promote, NO_WORD_NEEDED => Some(Asking), [Seal, crate::failover::Action::Ask],
-        "promoted by the operator: asks {quorum}", "promoting";
-    &[Asking], Promote, NO_WORD_NEEDED => None, [Refuse], "a promotion is already waiting for consent, for the quorum or for fencing", "already_asking";
-    &[Waiting, Asking], Promote, ALWAYS => None, [Refuse], "no promotion without a word: what is lost is {word}", "word_needed";
+        "first start: the operator chose this node's data", "first_start";
+    &[Alone, Prim], Promote, ACCEPT_SPLIT_SERVING => None, [OverrideQuorum], "split brain: the operator chose this node's data", "split_accepted";
+    &[Stopped, Waiting, Asking], Promote, PEER_IS_PRIMARY => None, [Refuse], "promotion refused: {peer} is primary; stop the module there, or use `understudy swap`", "peer_serves";
+    &[Joining, Second], Promote, ALWAYS => None, [Refuse], "promotion refused: this node is the secondary of {peer}; use `understudy swap`, or stop the module there first", "follows";
+    &[Returning], Promote, ALWAYS => None, [Refuse], "promotion refused: this node is already primary; restart the application here, or wait for {peer}", "serves";
+    SERVING_PHASES, Promote, ALWAYS => None, [Refuse], "promotion refused: this node is already primary", "serves";
+    &[Stopped], Promote, ALWAYS => None, [Refuse], "promotion refused: the module is stopped; start it first", "stopped";
+    &[Waiting, Asking], Promote, ACCEPT_MATCHES => Some(Promoting), [CancelPromotionRequest, OverrideQuorum, FencePeer, PromoteEngine],
+        "promoted by the operator with --accept {word}", "accepted";
+    &[Waiting], Promote, NO_ACCEPT_NEEDED => Some(Asking), [Quiesce, crate::failover::Action::RequestPromotion],
+        "promotion requested by the operator; waiting for a grant from {quorum}", "promoting";
+    &[Asking], Promote, NO_ACCEPT_NEEDED => None, [Refuse], "a promotion is already waiting for consent, for the quorum or for fencing", "already_asking";
+    &[Waiting, Asking], Promote, ALWAYS => None, [Refuse], "promotion refused: data may be lost; confirm with `--accept {word}`", "word_needed";
 ];
 
-/// Serving: from the grant to the moment when it is over.
-const LEAD_ROWS: &[Row] = rows_of![
-    // May no longer serve, in the prescribed order: no acknowledgement, no address, no pending I/O, no application.
-    LEADS, Refused, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, AnswerErrors, RecordOutdated, StopApplication, After(Timer::Stop)],
-        "may no longer serve: {why}", "fenced";
-    LEADS, HeldTooLong, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, AnswerErrors, StopApplication, After(Timer::Stop)],
-        "{peer} and {quorum} are both away: nothing may be acknowledged", "held_too_long";
-    LEADS, Look, SUPERSEDED => Some(Fencing), [StopAcknowledging, RemoveAddresses, AnswerErrors, RecordOutdated, StopApplication, After(Timer::Stop)],
-        "{peer} has gone on with newer data", "superseded";
-    &[Promoting], Look, SUPERSEDED => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, After(Timer::Stop)],
-        "{peer} has gone on with newer data", "superseded";
-    LEADS, Look, LOSES_SPLIT => Some(Fencing), [StopAcknowledging, RemoveAddresses, AnswerErrors, StopApplication, After(Timer::Stop)],
-        "both went on alone: {peer} led before and goes on, own changes are kept apart", "split_lost";
-    &[Alone], Look, BOTH_SERVE => None, [], "both nodes serve, each its own history: promote one with --accept split", "split_serving";
-    SERVES, CheckWait, ALWAYS => Some(Fencing), [RemoveAddresses, StopApplication, After(Timer::Stop)],
-        "check {check} fails: nothing is served", "check_waits";
+/// Rows for a primary, from the grant until it stops serving.
+const PRIMARY_ROWS: &[Row] = rows_of![
+    // Self-fencing follows a fixed order: stop acknowledging, remove the addresses, fail pending
+    // I/O, stop the application.
+    PRIMARY_PHASES, Refused, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
+        "this node may no longer be primary: {why}", "fenced";
+    PRIMARY_PHASES, SuspendTimeout, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
+        "{peer} and {quorum} are both unreachable, so writes cannot be acknowledged", "held_too_long";
+    PRIMARY_PHASES, Evaluate, SUPERSEDED => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
+        "{peer} has continued with newer data", "superseded";
+    &[Promoting], Evaluate, SUPERSEDED => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
+        "{peer} has continued with newer data", "superseded";
+    PRIMARY_PHASES, Evaluate, LOSES_SPLIT => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
+        "split brain: {peer} was the last primary and continues; local changes are preserved as a conflict copy", "split_lost";
+    &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote one with --accept split", "split_serving";
+    SERVING_PHASES, CheckWait, ALWAYS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
+        "check {check} is failing; the service is suspended", "check_waits";
     &[Fencing], AppStopped, EXHAUSTED_HERE => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
     &[Fencing], AppStopped, STOP_DUE => Some(Stopped), [StopEngine], "stopped: {why}", "stopped";
     &[Fencing], AppStopped, ALWAYS => Some(Waiting), [StopEngine], "the application is stopped", "fenced";
-    // What waits for a reply that is held cannot be killed.
-    &[Fencing], Timeout, ALWAYS => None, [AnswerErrors, KillApplication, After(Timer::Stop)], "the application does not stop: it is killed", "killing";
+    // A process that waits for a suspended FUSE request cannot be killed, so fail those requests
+    // first.
+    &[Fencing], Timeout, ALWAYS => None, [FailRequests, KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", "killing";
 
-    &[Promoting], EngineUp, ALWAYS => Some(Starting), [AddAddresses, StartApplication, After(Timer::Start)], "the application starts", "starting_application";
-    &[Promoting], EngineDied, ALWAYS => Some(Fencing), [Count, Rest, StopAcknowledging, RemoveAddresses, KillApplication, After(Timer::Stop)],
-        "the engine does not start: {why}", "engine_failed";
+    &[Promoting], EngineUp, ALWAYS => Some(Starting), [AddAddresses, StartApplication, StartTimer(Timer::Start)], "starting the application", "starting_application";
+    &[Promoting], EngineDied, ALWAYS => Some(Fencing), [RecordFailure, Backoff, StopAcknowledging, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
+        "the engine failed to start: {why}", "engine_failed";
 
-    // An engine that died leaves nothing that could write: the peer may have it at once.
-    SERVES, EngineDied, FAILOVER_READY => Some(HandOffer), [Count, RemoveAddresses, KillApplication, Offer, After(Timer::Offer)],
-        "the engine died ({why}): {peer} takes over", "engine_died";
-    LEADS, EngineDied, ALWAYS => Some(Fencing), [Count, Rest, StopAcknowledging, RemoveAddresses, KillApplication, After(Timer::Stop)],
+    // Without an engine nothing can write, so the peer may take over immediately.
+    SERVING_PHASES, EngineDied, FAILOVER_READY => Some(HandOffer), [RecordFailure, RemoveAddresses, KillApplication, Offer, StartTimer(Timer::Offer)],
+        "the engine died ({why}); {peer} is taking over", "engine_died";
+    PRIMARY_PHASES, EngineDied, ALWAYS => Some(Fencing), [RecordFailure, Backoff, StopAcknowledging, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
         "the engine died: {why}", "engine_died";
 
-    // Told to end by a daemon that is no more.
-    &[Starting, Alone, Prim, Restarting, Pausing, Returning], Sealed, ALWAYS => Some(Fencing), [RemoveAddresses, KillApplication, After(Timer::Stop)], "the engine has ended", "engine_ended";
+    // The engine was asked to exit by a previous instance of the daemon.
+    &[Starting, Alone, Prim, Restarting, Pausing, Returning], Quiesced, ALWAYS => Some(Fencing), [RemoveAddresses, KillApplication, StartTimer(Timer::Stop)], "the engine has exited", "engine_ended";
 
-    &[Starting], AppStarted, IN_SYNC => Some(Prim), [After(Timer::Settle)], "the application runs, in sync with {peer}", "in_sync";
-    &[Starting], AppStarted, ALWAYS => Some(Alone), [], "the application runs, without a secondary", "alone";
-    &[Starting], Timeout, RESTART_LEFT => Some(Restarting), [Count, StopApplication, After(Timer::Stop)],
-        "the application did not start in time: once more", "restart";
-    &[Starting], Timeout, MAY_RETURN => Some(HandStop), [Count, StopApplication, After(Timer::Stop)],
-        "the application did not start in time, too often: returns to {peer} once that is in sync", "start_failed";
-    &[Starting], Timeout, ALWAYS => Some(StopApp), [Count, StopApplication, After(Timer::Stop)],
-        "the application did not start in time, too often: stops", "exhausted";
-    &[Starting, Alone, Prim], AppFailed, RESTART_LEFT => Some(Restarting), [Count, StopApplication, After(Timer::Stop)],
-        "the application failed ({why}): restart in place", "restart";
-    &[Starting, Prim], AppFailed, FAILOVER_READY => Some(HandStop), [Count, StopApplication, After(Timer::Stop)],
-        "the application failed too often ({why}): {peer} takes over", "application_failed";
-    &[Starting, Alone], AppFailed, MAY_RETURN => Some(HandStop), [Count, StopApplication, After(Timer::Stop)],
-        "the application failed too often ({why}): returns to {peer} once that is in sync", "start_failed";
-    &[Starting, Alone, Prim], AppFailed, ALWAYS => Some(StopApp), [Count, StopApplication, After(Timer::Stop)],
-        "the application failed too often ({why}): stops", "exhausted";
-    &[Prim, Starting], CheckFailover, FAILOVER_READY => Some(HandStop), [StopApplication, After(Timer::Stop)],
-        "check {check} fails: {peer} takes over", "check_failover";
-    &[Alone, Prim, Starting], CheckFailover, RESTART_LEFT => Some(Restarting), [Count, StopApplication, After(Timer::Stop)],
-        "check {check} fails, and no secondary is ready: restart in place", "restart";
-    &[Alone, Starting], CheckFailover, MAY_RETURN => Some(HandStop), [Count, StopApplication, After(Timer::Stop)],
-        "check {check} fails too often: returns to {peer} once that is in sync", "start_failed";
-    &[Alone, Prim, Starting], CheckFailover, ALWAYS => Some(StopApp), [Count, StopApplication, After(Timer::Stop)],
-        "check {check} fails too often: stops", "exhausted";
-    &[Alone, Prim, Starting], CheckStop, ALWAYS => Some(StopApp), [StopApplication, After(Timer::Stop)], "check {check} fails: stops", "check_stop";
-    &[Restarting], AppStopped, PAUSE_DUE => Some(Pausing), [After(Timer::Pause)],
-        "the application failed again ({why}): starts in {pause} s", "restart_pause";
-    &[Restarting], AppStopped, ALWAYS => Some(Starting), [StartApplication, After(Timer::Start)], "the application starts again", "starting_application";
-    &[Pausing], Timeout, ALWAYS => Some(Starting), [StartApplication, After(Timer::Start)], "the application starts again", "starting_application";
-    &[Restarting], Timeout, ALWAYS => None, [KillApplication, After(Timer::Stop)], "the application does not stop: it is killed", "killing";
+    &[Starting], AppStarted, IN_SYNC => Some(Prim), [StartTimer(Timer::Settle)], "the application is running, in sync with {peer}", "in_sync";
+    &[Starting], AppStarted, ALWAYS => Some(Alone), [], "the application is running without a secondary", "alone";
+    &[Starting], Timeout, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application did not start in time; restarting it", "restart";
+    &[Starting], Timeout, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application repeatedly did not start in time; returning it to {peer} once that node is in sync", "start_failed";
+    &[Starting], Timeout, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application repeatedly did not start in time; stopping", "exhausted";
+    &[Starting, Alone, Prim], AppFailed, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application failed ({why}); restarting it in place", "restart";
+    &[Starting, Prim], AppFailed, FAILOVER_READY => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application failed too often ({why}); {peer} is taking over", "application_failed";
+    &[Starting, Alone], AppFailed, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application failed too often ({why}); returning it to {peer} once that node is in sync", "start_failed";
+    &[Starting, Alone, Prim], AppFailed, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application failed too often ({why}); stopping", "exhausted";
+    &[Prim, Starting], CheckFailover, FAILOVER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)],
+        "check {check} failed; {peer} is taking over", "check_failover";
+    &[Alone, Prim, Starting], CheckFailover, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "check {check} failed and no secondary is ready; restarting the application in place", "restart";
+    &[Alone, Starting], CheckFailover, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "check {check} failed too often; returning the application to {peer} once that node is in sync", "start_failed";
+    &[Alone, Prim, Starting], CheckFailover, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "check {check} failed too often; stopping", "exhausted";
+    &[Alone, Prim, Starting], CheckStop, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "check {check} failed; stopping", "check_stop";
+    &[Restarting], AppStopped, PAUSE_DUE => Some(Pausing), [StartTimer(Timer::RestartDelay)],
+        "the application failed again ({why}); restarting it in {pause} s", "restart_pause";
+    &[Restarting], AppStopped, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restarting the application", "starting_application";
+    &[Pausing], Timeout, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restarting the application", "starting_application";
+    &[Restarting], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", "killing";
 
-    &[Alone], InSync, ALWAYS => Some(Prim), [After(Timer::Settle)], "in sync with {peer}", "in_sync";
-    &[Prim], Holding, ALWAYS => None, [], "{peer} is lost ({why}): replies are held, asks {quorum}", "holding";
+    &[Alone], InSync, ALWAYS => Some(Prim), [StartTimer(Timer::Settle)], "in sync with {peer}", "in_sync";
+    &[Prim], Suspended, ALWAYS => None, [], "{peer} is lost ({why}); writes are suspended until a grant from {quorum}", "holding";
     &[Prim], FenceFailed, ALWAYS => None, [], "writes are suspended because fencing {peer} failed: {why}", "fence_failed";
     &[Prim], InSync, ALWAYS => None, [], "in sync with {peer}", "in_sync";
-    &[Prim], Degraded, ALWAYS => Some(Alone), [], "goes on without {peer}: {why}", "degraded";
-    &[Prim], Timeout, PREFERRED_READY => Some(HandStop), [StopApplication, After(Timer::Stop)], "returns to {peer}, the preferred node", "failback";
-    &[Prim], Timeout, ALWAYS => None, [After(Timer::Settle)], "in sync with {peer}", "in_sync";
+    &[Prim], Degraded, ALWAYS => Some(Alone), [], "continuing degraded without {peer}: {why}", "degraded";
+    &[Prim], Timeout, PREFERRED_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)], "failing back to {peer}, the preferred node", "failback";
+    &[Prim], Timeout, ALWAYS => None, [StartTimer(Timer::Settle)], "in sync with {peer}", "in_sync";
 ];
 
-/// Giving the lead away in order, and stopping. Until the peer has recorded that it goes on, and this node that it does not,
-/// everything can be taken back.
+/// Rows for a switchover and for a clean shutdown. A switchover can be aborted until the peer has
+/// recorded that it takes over and this node has recorded that it yields.
 const HANDOVER_ROWS: &[Row] = rows_of![
-    // The peer has not everything yet, so it cannot have it at once; it is the only one that can run it. Who gives it back has
-    // failed too often, and is no one to give it to again: there is one return for a handover.
-    &[HandStop], AppStopped, RETURN_DUE => Some(Returning), [RemoveAddresses], "waits for {peer} to be in sync and take the application back", "returning";
-    &[Returning], Look, PEER_READY => Some(HandSeal), [Seal, After(Timer::Seal)], "{peer} is in sync and takes the application back", "handing_back";
-    &[HandStop], AppStopped, GIVEN_UP => Some(Starting), [StartApplication, After(Timer::Start)],
-        "given up: {peer} is not ready any more; the application starts again here", "handover_given_up";
-    &[HandStop], AppStopped, ALWAYS => Some(HandSeal), [RemoveAddresses, Seal, After(Timer::Seal)], "the last writes reach both disks", "sealing";
-    &[HandStop], Timeout, ALWAYS => None, [KillApplication, After(Timer::Stop)], "the application does not stop: it is killed", "killing";
-    &[HandSeal], Sealed, ALWAYS => Some(HandOffer), [Offer, After(Timer::Offer)], "offered to {peer}", "offered";
-    &[HandSeal], Timeout, ALWAYS => Some(Fencing), [RemoveAddresses, KillApplication, After(Timer::Stop)],
-        "given up: the engine does not come to an end", "handover_given_up";
-    &[HandOffer], Consented, THEN_STOP => Some(Stopped), [StopEngine], "stopped: {peer} goes on", "stopped";
-    &[HandOffer], Consented, ALWAYS => Some(Waiting), [StopEngine, Rest], "{peer} goes on", "handed_over";
-    &[HandOffer], Look, SUPERSEDED => Some(Waiting), [StopEngine], "{peer} goes on", "handed_over";
-    &[HandOffer], Timeout, THEN_STOP => Some(Stopped), [StopEngine], "stopped: {peer} did not take over", "stopped";
+    // Only the peer can run the application, but it cannot take it back until it is in sync. This
+    // node has then failed too often to receive it again, so each switchover is reversed at most
+    // once.
+    &[HandStop], AppStopped, RETURN_DUE => Some(Returning), [RemoveAddresses], "waiting for {peer} to be in sync and take the application back", "returning";
+    &[Returning], Evaluate, PEER_READY => Some(HandSeal), [Quiesce, StartTimer(Timer::Quiesce)], "{peer} is in sync and is taking the application back", "handing_back";
+    &[HandStop], AppStopped, HANDOVER_ABORTED => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
+        "switchover aborted: {peer} is no longer ready; restarting the application on this node", "handover_given_up";
+    &[HandStop], AppStopped, ALWAYS => Some(HandSeal), [RemoveAddresses, Quiesce, StartTimer(Timer::Quiesce)], "flushing the last writes to both disks", "sealing";
+    &[HandStop], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", "killing";
+    &[HandSeal], Quiesced, ALWAYS => Some(HandOffer), [Offer, StartTimer(Timer::Offer)], "primary role offered to {peer}", "offered";
+    &[HandSeal], Timeout, ALWAYS => Some(Fencing), [RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
+        "switchover aborted: the engine did not stop in time", "handover_given_up";
+    &[HandOffer], Consented, STOP_REQUESTED => Some(Stopped), [StopEngine], "stopped; {peer} is taking over", "stopped";
+    &[HandOffer], Consented, ALWAYS => Some(Waiting), [StopEngine, Backoff], "handed over to {peer}", "handed_over";
+    &[HandOffer], Evaluate, SUPERSEDED => Some(Waiting), [StopEngine], "handed over to {peer}", "handed_over";
+    &[HandOffer], Timeout, STOP_REQUESTED => Some(Stopped), [StopEngine], "stopped; {peer} did not take over", "stopped";
     &[HandOffer], Timeout, STOP_DUE => Some(Stopped), [StopEngine], "gave up: {trouble}, and {peer} did not take over", "gave_up";
     &[HandOffer], Timeout, ALWAYS => Some(Waiting), [StopEngine], "{peer} did not take over", "handover_given_up";
 
-    &[StopApp], AppStopped, ALWAYS => Some(StopSeal), [RemoveAddresses, Seal, After(Timer::Seal)], "the last writes reach the disks", "sealing";
-    &[StopApp], Timeout, ALWAYS => None, [KillApplication, After(Timer::Stop)], "the application does not stop: it is killed", "killing";
-    &[StopSeal], Sealed, GAVE_UP => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
+    &[StopApp], AppStopped, ALWAYS => Some(StopSeal), [RemoveAddresses, Quiesce, StartTimer(Timer::Quiesce)], "flushing the last writes to disk", "sealing";
+    &[StopApp], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", "killing";
+    &[StopSeal], Quiesced, GAVE_UP => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
     &[StopSeal], EngineDied, GAVE_UP => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
     &[StopSeal], Timeout, GAVE_UP => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
-    &[StopSeal], Sealed, ALWAYS => Some(Stopped), [StopEngine], "stopped", "stopped";
+    &[StopSeal], Quiesced, ALWAYS => Some(Stopped), [StopEngine], "stopped", "stopped";
     &[StopSeal], Refused, ALWAYS => Some(Stopped), [RecordOutdated, StopEngine], "stopped: {why}", "stopped";
     &[StopSeal], EngineDied, ALWAYS => Some(Stopped), [StopEngine], "stopped", "stopped";
-    &[StopSeal], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped: the engine did not come to an end", "stopped";
+    &[StopSeal], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped; the engine did not exit in time", "stopped";
 ];
 
-const FOLLOW_ROWS: &[Row] = rows_of![
+const SECONDARY_ROWS: &[Row] = rows_of![
     &[Joining], InSync, ALWAYS => Some(Second), [], "in sync with {peer}", "in_sync";
-    &[Second], ReplicationLost, ALWAYS => Some(Joining), [], "the session with {peer} is over", "replication_lost";
-    // The engine has ended that session for good: another one follows what comes.
-    FOLLOWS, Consented, ALWAYS => Some(Waiting), [StopEngine], "gave way: {peer} goes on", "gave_way";
-    FOLLOWS, EngineDied, ALWAYS => Some(Waiting), [StopEngine, Rest], "the engine died: {why}", "engine_died";
-    FOLLOWS, Sealed, ALWAYS => Some(Waiting), [StopEngine], "the engine has ended", "engine_ended";
-    &[Joining], FollowRefused, ALWAYS => Some(Waiting), [StopEngine, Rest], "not taken as secondary: {why}", "follow_refused";
-    FOLLOWS, Look, ALL_LOST_MAY_LEAD => Some(Asking), [Seal, Ask], "{peer} is lost: asks {quorum}", "asking";
-    FOLLOWS, Look, ALL_LOST => Some(Waiting), [StopEngine], "{peer} is lost", "peer_lost";
-    &[Joining], Look, IDLE_I_LEAD => Some(Asking), [Seal, Ask], "takes over from {peer}", "taking_over";
-    // Nothing comes of following; who waits says why, and can be promoted.
-    &[Joining], Look, IDLE => Some(Waiting), [StopEngine], "{peer} does not serve any more", "peer_idle";
+    &[Second], ReplicationLost, ALWAYS => Some(Joining), [], "the replication session with {peer} has ended", "replication_lost";
+    // The engine has closed that session permanently. A new engine is needed to replicate again.
+    SECONDARY_PHASES, Consented, ALWAYS => Some(Waiting), [StopEngine], "yielded to {peer}, which continues as primary", "gave_way";
+    SECONDARY_PHASES, EngineDied, ALWAYS => Some(Waiting), [StopEngine, Backoff], "the engine died: {why}", "engine_died";
+    SECONDARY_PHASES, Quiesced, ALWAYS => Some(Waiting), [StopEngine], "the engine has exited", "engine_ended";
+    &[Joining], SessionRefused, ALWAYS => Some(Waiting), [StopEngine, Backoff], "not accepted as secondary: {why}", "follow_refused";
+    SECONDARY_PHASES, Evaluate, ALL_LOST_MAY_PROMOTE => Some(Asking), [Quiesce, RequestPromotion], "{peer} is lost; requesting promotion from {quorum}", "asking";
+    SECONDARY_PHASES, Evaluate, ALL_LOST => Some(Waiting), [StopEngine], "{peer} is lost", "peer_lost";
+    &[Joining], Evaluate, IDLE_LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "taking over from {peer}", "taking_over";
+    // There is no primary to replicate from. A waiting node reports the reason and can be promoted.
+    &[Joining], Evaluate, IDLE => Some(Waiting), [StopEngine], "{peer} is no longer primary", "peer_idle";
 
-    &[Leaving], Consented, ALWAYS => Some(Stopped), [StopEngine], "stopped: {peer} goes on alone", "stopped";
-    &[Leaving], PeerClean, ALWAYS => Some(Stopped), [StopEngine], "stopped: both are equal and clean", "stopped";
+    &[Leaving], Consented, ALWAYS => Some(Stopped), [StopEngine], "stopped; {peer} continues without a secondary", "stopped";
+    &[Leaving], PeerClean, ALWAYS => Some(Stopped), [StopEngine], "stopped; both replicas are identical and clean", "stopped";
     &[Leaving], EngineDied, ALWAYS => Some(Stopped), [StopEngine], "stopped", "stopped";
-    // A primary that was not in sync says no last word, and needs none of ours.
-    &[Leaving], Look, PEER_DONE => Some(Stopped), [StopEngine], "stopped: nothing more comes from {peer}", "stopped";
-    &[Leaving], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped: {peer} did not answer", "stopped";
+    // A primary that was not in sync sends no LEAVE and needs no consent from this node.
+    &[Leaving], Evaluate, PEER_DONE => Some(Stopped), [StopEngine], "stopped; no more data is expected from {peer}", "stopped";
+    &[Leaving], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped; {peer} did not respond", "stopped";
 ];
 
-/// Looking for a role, and asking for the lead.
+/// Rows for a node that is determining its role or requesting promotion.
 const WAIT_ROWS: &[Row] = rows_of![
-    &[Waiting], Look, RESTING => None, [], "tries again soon", "resting";
-    &[Waiting], CheckWait, ALWAYS => None, [], "check {check} fails: nothing is served", "check_waits";
-    &[Waiting], Look, PEER_SERVES => Some(Joining), [Follow], "follows {peer}", "joining";
-    &[Waiting], Look, PEER_SERVES_SPLIT => Some(Joining), [FollowKeeping],
-        "both went on alone: {peer} serves, own changes are kept apart", "split_lost";
-    &[Waiting], Look, NOBODY_UNRELATED => None, [], "the data here and at {peer} never were one", "unrelated";
-    &[Waiting], Look, PEER_SERVES_OTHER => None, [], "{peer} serves other data than this node has: an operator has to choose", "split";
-    &[Waiting], Look, CHECK_FAILS => None, [], "check {check} fails: nothing is served", "check_waits";
-    &[Waiting], Look, NOBODY_FIRST => None, [], "no data yet: promote the good side with --accept first", "first_start";
-    &[Waiting], Look, NOBODY_SPLIT => None, [], "both went on alone: promote one side with --accept split", "split";
-    &[Waiting], Look, EXHAUSTED => None, [], "the application failed too often here", "exhausted";
-    &[Waiting], Look, I_LEAD => Some(Asking), [Seal, Ask], "leads: asks {peer}", "asking";
-    &[Waiting], Look, PEER_LEADS => None, [], "waits for {peer} to lead", "peer_leads";
-    &[Waiting], Look, NOBODY_UNWILLING => None, [], "the node that has everything is stopped or has given up", "peer_unwilling";
-    &[Waiting], Look, NOBODY_UNUSABLE => None, [], "the newest data is incomplete: promote with --accept to use what there is", "unusable";
-    &[Waiting], Look, PEER_UNKNOWN => None, [], "looks for {peer}", "looking";
-    &[Waiting], Look, LOST_INCONSISTENT => None, [], "half a copy: waits for {peer}", "inconsistent";
-    &[Waiting], Look, LOST_OUTDATED => None, [], "outdated: {peer} went on alone, waits for it", "outdated";
-    &[Waiting], Look, LOST_RIGHT_AT_PEER => None, [], "{peer} may have gone on alone: waits for it", "right_at_peer";
-    &[Waiting], Look, LOST_POWER_CUT => None, [], "unflushed writes may be missing after a crash; waiting for {peer}, which may have them", "power_cut";
-    &[Waiting], Look, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", "consent_needed";
-    &[Waiting], Look, LOST_MAY_LAG => None, [], "{peer} is lost, and its last changes may not have arrived here: an operator decides", "may_lag";
-    &[Waiting], Look, LOST_FAILOVER_OFF => None, [], "{peer} is lost, and automatic failover is off", "failover_off";
-    &[Waiting], Look, LOST_SECONDARY => None, [], "was secondary last: {peer} may have gone on alone, waits for it", "secondary_waits";
-    &[Waiting], Look, LOST_MAY_LEAD => Some(Asking), [Seal, Ask], "{peer} is lost: asks {quorum}", "asking";
+    &[Waiting], Evaluate, BACKING_OFF => None, [], "retrying shortly", "resting";
+    &[Waiting], CheckWait, ALWAYS => None, [], "check {check} is failing; the service is suspended", "check_waits";
+    &[Waiting], Evaluate, PEER_SERVES => Some(Joining), [StartSecondary], "replicating from {peer}", "joining";
+    &[Waiting], Evaluate, PEER_SERVES_SPLIT => Some(Joining), [StartSecondaryWithConflictCopy],
+        "split brain: {peer} is primary; local changes are preserved as a conflict copy", "split_lost";
+    &[Waiting], Evaluate, NO_LEADER_UNRELATED => None, [], "the data on this node and on {peer} is unrelated", "unrelated";
+    &[Waiting], Evaluate, PEER_SERVES_OTHER => None, [], "{peer} is primary with data that differs from this node's; an operator must choose one", "split";
+    &[Waiting], Evaluate, CHECK_FAILS => None, [], "check {check} is failing; the service is suspended", "check_waits";
+    &[Waiting], Evaluate, NO_LEADER_FIRST => None, [], "no data yet: promote the node that has the correct data with --accept first", "first_start";
+    &[Waiting], Evaluate, NO_LEADER_SPLIT => None, [], "split brain: promote one node with --accept split", "split";
+    &[Waiting], Evaluate, EXHAUSTED => None, [], "the application failed too often on this node", "exhausted";
+    &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; requesting consent from {peer}", "asking";
+    &[Waiting], Evaluate, PEER_ELECTED => None, [], "waiting for {peer} to become primary", "peer_leads";
+    &[Waiting], Evaluate, NO_LEADER_UNWILLING => None, [], "the node with the most complete data is stopped or has given up", "peer_unwilling";
+    &[Waiting], Evaluate, NO_LEADER_UNUSABLE => None, [], "the newest data is incomplete: promote with --accept to use the available data", "unusable";
+    &[Waiting], Evaluate, PEER_UNKNOWN => None, [], "looking for {peer}", "looking";
+    &[Waiting], Evaluate, LOST_INCONSISTENT => None, [], "the data is inconsistent after an unfinished resync; waiting for {peer}", "inconsistent";
+    &[Waiting], Evaluate, LOST_OUTDATED => None, [], "the data is outdated because {peer} continued without this node; waiting for it", "outdated";
+    &[Waiting], Evaluate, LOST_LEASE_AT_PEER => None, [], "{peer} may have continued without this node; waiting for it", "right_at_peer";
+    &[Waiting], Evaluate, LOST_POWER_CUT => None, [], "unflushed writes may be missing after a crash; waiting for {peer}, which may have them", "power_cut";
+    &[Waiting], Evaluate, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", "consent_needed";
+    &[Waiting], Evaluate, LOST_MAY_LAG => None, [], "{peer} is lost, and its last changes may be missing on this node; an operator must decide", "may_lag";
+    &[Waiting], Evaluate, LOST_FAILOVER_OFF => None, [], "{peer} is lost, and automatic failover is off", "failover_off";
+    &[Waiting], Evaluate, LOST_SECONDARY => None, [], "this node was last secondary and {peer} may have continued without it; waiting for that node", "secondary_waits";
+    &[Waiting], Evaluate, LOST_MAY_PROMOTE => Some(Asking), [Quiesce, RequestPromotion], "{peer} is lost; requesting promotion from {quorum}", "asking";
 
-    &[Asking], Granted, ALWAYS => Some(Promoting), [FencePeer, PromoteEngine], "granted: becomes primary", "promoting";
-    &[Asking], Refused, ALWAYS => Some(Waiting), [StopAsking, RecordOutdated, Rest], "refused: {why}", "refused";
-    // Nobody has won by that.
-    &[Asking], HeldTooLong, ALWAYS => Some(Waiting), [StopAsking, Rest], "{quorum} cannot be asked: tries again soon", "not_asked";
+    &[Asking], Granted, ALWAYS => Some(Promoting), [FencePeer, PromoteEngine], "promotion granted; becoming primary", "promoting";
+    &[Asking], Refused, ALWAYS => Some(Waiting), [CancelPromotionRequest, RecordOutdated, Backoff], "promotion refused: {why}", "refused";
+    // A timeout does not mean that the peer has won, so the data is not recorded as outdated.
+    &[Asking], SuspendTimeout, ALWAYS => Some(Waiting), [CancelPromotionRequest, Backoff], "{quorum} is unreachable; retrying shortly", "not_asked";
     &[Asking], FenceFailed, ALWAYS => None, [], "the promotion is waiting because fencing {peer} failed: {why}", "fence_failed";
     // Recording the intent reads the identity again, which can reveal that the page cache was lost.
-    &[Asking], Look, LOST_POWER_CUT => Some(Waiting), [StopAsking], "unflushed writes may be missing here, and {peer} may have them", "power_cut";
-    &[Asking], Look, NOBODY_UNWILLING => Some(Waiting), [StopAsking], "the node with the most complete data is stopped or has given up", "peer_unwilling";
-    &[Asking], Look, LOST_CONSENT_NEEDED => Some(Waiting), [StopAsking], "{peer} is lost", "peer_lost";
-    // Who gave way rests: the peer is about to begin, and would hear of a rival.
-    &[Asking], Consented, ALWAYS => Some(Waiting), [StopAsking, Rest], "gave way: {peer} goes on", "gave_way";
-    &[Asking], Look, CHECK_FAILS => Some(Waiting), [StopAsking], "check {check} fails: nothing is served", "check_waits";
-    &[Asking], Look, PEER_SERVES => Some(Waiting), [StopAsking], "{peer} serves", "peer_serves";
-    &[Asking], Look, PEER_SERVES_SPLIT => Some(Waiting), [StopAsking], "{peer} serves", "peer_serves";
-    &[Asking], Look, PEER_LEADS_STILL => Some(Waiting), [StopAsking], "{peer} is back and leads", "peer_leads";
+    &[Asking], Evaluate, LOST_POWER_CUT => Some(Waiting), [CancelPromotionRequest], "unflushed writes may be missing here, and {peer} may have them", "power_cut";
+    &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "the node with the most complete data is stopped or has given up", "peer_unwilling";
+    &[Asking], Evaluate, LOST_CONSENT_NEEDED => Some(Waiting), [CancelPromotionRequest], "{peer} is lost", "peer_lost";
+    // Back off after yielding, because the peer is about to become primary and must not see a
+    // competing request.
+    &[Asking], Consented, ALWAYS => Some(Waiting), [CancelPromotionRequest, Backoff], "yielded to {peer}, which continues as primary", "gave_way";
+    &[Asking], Evaluate, CHECK_FAILS => Some(Waiting), [CancelPromotionRequest], "check {check} is failing; the service is suspended", "check_waits";
+    &[Asking], Evaluate, PEER_SERVES => Some(Waiting), [CancelPromotionRequest], "{peer} is primary", "peer_serves";
+    &[Asking], Evaluate, PEER_SERVES_SPLIT => Some(Waiting), [CancelPromotionRequest], "{peer} is primary", "peer_serves";
+    &[Asking], Evaluate, PEER_ELECTED_NOT_YIELDED => Some(Waiting), [CancelPromotionRequest], "{peer} is back and will become primary", "peer_leads";
 ];
 
-/// All rows, in order.
+/// Returns all rows, in order.
 pub fn rows() -> Vec<Row> {
     [
         REPLACED_ROWS,
-        COMMANDS_ROWS,
-        LEAD_ROWS,
+        COMMAND_ROWS,
+        PRIMARY_ROWS,
         HANDOVER_ROWS,
-        FOLLOW_ROWS,
+        SECONDARY_ROWS,
         WAIT_ROWS,
     ]
     .concat()
 }
 
-/// What `docs/failover.md` says. A test keeps the file the same.
+/// Renders `docs/failover.md`. A test checks that the file is up to date.
 pub fn document(rows: &[Row]) -> String {
-    let mut text = String::from(HEAD);
+    let mut text = String::from(DOCUMENT_HEADER);
     text.push_str("## Diagram\n\n```mermaid\nstateDiagram-v2\n");
     for phase in Phase::ALL {
-        let (alone, synced) = (phase.state(false).word(), phase.state(true).word());
-        let shown = if alone == synced {
-            alone.to_owned()
+        let (degraded, synced) = (phase.state(false).as_str(), phase.state(true).as_str());
+        let shown = if degraded == synced {
+            degraded.to_owned()
         } else {
-            format!("{alone}/{synced}")
+            format!("{degraded}/{synced}")
         };
         let _ = writeln!(text, "    {phase:?}: {phase:?} ({shown})");
     }
@@ -333,20 +343,20 @@ pub fn document(rows: &[Row]) -> String {
         let _ = writeln!(text, "    {from:?} --> {to:?}: {}", labels.join(", "));
     }
     text.push_str(
-        "```\n\n## Table\n\nFirst match wins. “(holds)” rows are taken whenever they hold.\n\n",
+        "```\n\n## Table\n\nThe first matching row is taken. A row with the event “(condition)” is taken whenever its condition holds.\n\n",
     );
     text.push_str(
-        "| in | event | and | next | actions | reason | code |\n|---|---|---|---|---|---|---|\n",
+        "| phase | event | condition | next | actions | reason | code |\n|---|---|---|---|---|---|---|\n",
     );
     for row in rows {
         let from = if row.from.len() == Phase::ALL.len() {
             "any".to_owned()
         } else {
-            list(row.from.iter().map(|phase| format!("{phase:?}")))
+            join_with_commas(row.from.iter().map(|phase| format!("{phase:?}")))
         };
         let to = row.to.map_or("–".to_owned(), |phase| format!("{phase:?}"));
-        let actions = list(row.actions.iter().map(|action| action.words().to_owned()));
-        let (on, when, because, code) = (row.on.words(), row.when.words, row.because, row.code);
+        let actions = join_with_commas(row.actions.iter().map(|action| action.label().to_owned()));
+        let (on, when, because, code) = (row.on.label(), row.when.words, row.because, row.code);
         let _ = writeln!(
             text,
             "| {from} | {on} | {when} | {to} | {actions} | {because} | `{code}` |"
@@ -355,17 +365,19 @@ pub fn document(rows: &[Row]) -> String {
     text
 }
 
-fn list(words: impl Iterator<Item = String>) -> String {
-    words.collect::<Vec<_>>().join(", ")
+fn join_with_commas(items: impl Iterator<Item = String>) -> String {
+    items.collect::<Vec<_>>().join(", ")
 }
 
-const HEAD: &str = "# The failover machine
+const DOCUMENT_HEADER: &str = "# The failover state machine
 
-What one node does with one mirror module. Written by `document` from the table in
-`cluster/src/failover/table.rs`; `UNDERSTUDY_BLESS=1 cargo test -p cluster document` writes it anew.
+This page describes how one node manages one mirror module. It is generated from the table in
+`cluster/src/failover/table.rs`. Run `UNDERSTUDY_BLESS=1 cargo test -p cluster document` to
+regenerate it.
 
-A state of the contract is in parentheses behind each phase. Asking means: the intent is on disk, and the other node and the
-quorum are asked ([ADR 21](adr/0021-one-right-to-go-on.md)). The engine of a primary asks by itself when it loses its
-secondary; the daemon decides only promotion.
+The module state that `understudy status` shows is given in parentheses after each phase. In phase
+`Asking`, the node has recorded its intent on disk and is waiting for a grant from its peer or the
+quorum ([ADR 21](adr/0021-one-right-to-go-on.md)). The daemon decides only on promotion. A primary's
+engine requests its own grant when it loses the secondary.
 
 ";

@@ -1,96 +1,103 @@
-//! What a node knows when it decides, and the conditions of the table on it, each with its words.
+//! The inputs to a node's failover decisions, and the guards that the transition table evaluates on
+//! them.
 
-use super::event::{Accept, Facts};
+use super::event::{Accept, AdvertisedState};
 use super::{Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
 use crate::quorum::fence::{Requirement, requirement};
 use crate::replica::{
-    Candidate, Data, Leader, NoLeader, Relation, Replica, Right, Role, elect, relation,
+    Candidate, DataState, Election, LeaseHolder, NoWinnerReason, Relation, Replica, Role, elect,
+    relation,
 };
 use crate::{Moment, NodeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What went wrong with a module on a node last, until it is cured: for people, and for what they are told to do.
+/// The last unresolved failure of a module on a node. It is used for status messages and hints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Trouble {
-    /// With what.
-    pub of: Culprit,
-    /// In its words.
-    pub why: String,
+pub struct LastFailure {
+    /// The component that failed.
+    #[serde(rename = "of")]
+    pub component: FailedComponent,
+    /// The component's error message.
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
-/// What went wrong.
+/// The component that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Culprit {
-    /// The application did not start, or ended.
+pub enum FailedComponent {
+    /// The application failed to start or exited.
     Application,
-    /// A check of it.
+    /// One of the application's checks failed.
     Check,
-    /// The copy: its directory, its disk, the session with the other node.
+    /// The replica failed: its directory, its disk, or the replication session.
     Copy,
-    /// What only a newer version knows.
+    /// A component known only to a newer version.
     #[serde(other)]
     Other,
 }
 
-/// All that guards look at.
+/// All inputs of the guards.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// The configuration.
+    /// The module's failover policy.
     pub policy: Policy,
     pub node: NodeId,
-    /// The moment of the event.
+    /// The time of the current event.
     pub now: Moment,
-    /// Where the machine is.
+    /// The current phase.
     pub phase: Phase,
-    /// This node's data.
+    /// The state of this node's replica.
     pub replica: Replica,
-    /// Whether the peer is heard.
+    /// Whether the peer is reachable.
     pub presence: Presence,
-    /// When the peer fell silent that had been heard until then.
+    /// The time at which a previously reachable peer was lost.
     pub lost_at: Option<Moment>,
-    /// Long enough for what can wait.
-    pub steady: bool,
-    /// What it said last.
-    pub peer: Option<Facts>,
-    /// The engines have a session.
+    /// True if the peer has been reachable long enough for non-urgent actions such as failback.
+    pub peer_is_stable: bool,
+    /// The state that the peer last advertised.
+    pub peer: Option<AdvertisedState>,
+    /// True if the engines have a replication session.
     pub replication: bool,
-    /// Both have everything.
+    /// True if both replicas are in sync.
     pub in_sync: bool,
-    /// This node followed in sync, and nothing but the loss of the primary came after.
-    pub live: bool,
-    /// Failures of the application.
+    /// True if this node was an in-sync secondary and nothing has happened since except the loss of
+    /// the primary.
+    pub was_in_sync: bool,
+    /// The application's recent failures.
     pub restart_budget: RestartBudget,
-    /// A check that wants nothing served.
-    pub check: Option<String>,
-    /// What the operator accepts, while a promotion is looked at.
+    /// The name of a failing check that suspends the service, if there is one.
+    pub blocking_check: Option<String>,
+    /// The operator's `--accept` override, while a promotion is being evaluated.
     pub accept: Option<Accept>,
-    /// Why the last thing happened.
-    pub why: String,
-    /// What went wrong last and is not cured.
-    pub trouble: Option<Trouble>,
-    /// The peer would run the application with another configuration than is wanted here.
-    pub peer_stale: bool,
+    /// The reason given by the last event.
+    pub last_reason: String,
+    /// The last unresolved failure.
+    pub last_failure: Option<LastFailure>,
+    /// True if the peer would run the application with a configuration that differs from this
+    /// node's.
+    pub peer_config_differs: bool,
     /// A verify or repair is running. A failback would interrupt it, and could return the module to
     /// the damaged copy.
     pub is_verifying: bool,
-    /// The peer gave this node the lead in order, and was not in sync with it since.
-    pub handed: bool,
-    /// When this is over, stay stopped.
-    pub then_stop: bool,
-    /// Both stop.
+    /// True if the peer handed the primary role over cleanly and has not been in sync with this
+    /// node since.
+    pub was_handed_over: bool,
+    /// True if the module must stay stopped after the current transition.
+    pub stop_requested: bool,
+    /// True if the module is stopping on both nodes.
     pub stops_all: bool,
-    /// Another server was put in this one's place.
+    /// Set to the explanation if this server has been replaced by another one.
     pub replaced: Option<String>,
-    /// Nothing is tried before.
-    pub rest_until: Moment,
+    /// The end of the current backoff. Nothing is attempted before then.
+    pub backoff_until: Moment,
 }
 
 impl View {
-    /// Nothing known but the configuration.
+    /// Creates a view that contains only the configuration.
     pub fn new(node: NodeId, policy: Policy, now: Moment) -> View {
         View {
             policy,
@@ -100,142 +107,165 @@ impl View {
             replica: Replica::default(),
             presence: Presence::Unknown,
             lost_at: None,
-            steady: false,
+            peer_is_stable: false,
             peer: None,
             replication: false,
             in_sync: false,
-            live: false,
+            was_in_sync: false,
             restart_budget: RestartBudget::default(),
-            check: None,
+            blocking_check: None,
             accept: None,
-            why: String::new(),
-            trouble: None,
-            peer_stale: false,
+            last_reason: String::new(),
+            last_failure: None,
+            peer_config_differs: false,
             is_verifying: false,
-            handed: false,
-            then_stop: false,
+            was_handed_over: false,
+            stop_requested: false,
             stops_all: false,
             replaced: None,
-            rest_until: Moment::ZERO,
+            backoff_until: Moment::ZERO,
         }
     }
 
-    /// Whether a question asked now is late ([`crate::quorum::LeadRequest::new`]): the peer did not fall silent just now, so it may have gone on long ago.
-    pub fn asks_late(&self) -> bool {
-        self.lost_at
-            .is_none_or(|at| self.now.saturating_sub(at) > self.policy.profile.pulse * 5)
+    /// Returns true if a request made now counts as late ([`crate::quorum::LeadRequest::new`]). The
+    /// peer was not lost just now, so it may have continued alone long ago.
+    pub fn is_request_late(&self) -> bool {
+        self.lost_at.is_none_or(|at| {
+            self.now.saturating_sub(at) > self.policy.profile.heartbeat_interval * 5
+        })
     }
 
-    /// This node as a candidate.
-    pub fn party(&self) -> Candidate {
+    /// Returns this node as a candidate for the primary role.
+    pub fn candidate(&self) -> Candidate {
         Candidate {
             node: self.node,
-            replica: self.policy.weigh(self.replica.clone()),
-            willing: !self.phase.departing()
-                && !self.exhausted()
-                && self.check.is_none()
+            replica: self.policy.adjust_for_comparison(self.replica.clone()),
+            willing: !self.phase.is_departing()
+                && !self.is_exhausted()
+                && self.blocking_check.is_none()
                 && self.replaced.is_none(),
-            serving: self.phase.leads(),
+            serving: self.phase.is_primary(),
         }
     }
 
-    /// What the peer is told.
-    pub fn facts(&self) -> Facts {
-        Facts {
-            party: self.party(),
+    /// Returns the state that this node advertises to its peer.
+    pub fn advertised_state(&self) -> AdvertisedState {
+        AdvertisedState {
+            candidate: self.candidate(),
             state: self.phase.state(self.in_sync),
             offers: self.phase == Phase::HandOffer,
-            stops_all: self.stops_all && self.phase.departing(),
+            stops_all: self.stops_all && self.phase.is_departing(),
         }
     }
 
-    /// What the peer said, while it is heard.
-    pub fn heard(&self) -> Option<&Facts> {
+    /// Returns the peer's advertised state if the peer is reachable.
+    pub fn reachable_peer(&self) -> Option<&AdvertisedState> {
         self.peer
             .as_ref()
-            .filter(|_| self.presence == Presence::Heard)
+            .filter(|_| self.presence == Presence::Reachable)
     }
 
-    /// The peer, while it serves.
-    pub fn serving(&self) -> Option<&Facts> {
-        self.heard().filter(|facts| facts.party.serving)
+    /// Returns the peer's advertised state if the peer is reachable and primary.
+    pub fn serving_peer(&self) -> Option<&AdvertisedState> {
+        self.reachable_peer()
+            .filter(|peer_state| peer_state.candidate.serving)
     }
 
-    /// This node's data against the peer's.
+    /// Compares this node's data with the peer's. Returns `None` if the peer is unreachable.
     pub fn relation(&self) -> Option<Relation> {
-        self.heard()
-            .map(|facts| relation(&self.replica, &facts.party.replica))
+        self.reachable_peer()
+            .map(|peer_state| relation(&self.replica, &peer_state.candidate.replica))
     }
 
-    /// Who of the two leads.
-    pub fn leader(&self) -> Option<Leader> {
-        self.heard()
-            .map(|facts| elect(&self.party(), &facts.party, self.policy.resolves()))
+    /// Returns the result of the election between both nodes, or `None` if the peer is unreachable.
+    pub fn leader(&self) -> Option<Election> {
+        self.reachable_peer().map(|peer_state| {
+            elect(
+                &self.candidate(),
+                &peer_state.candidate,
+                self.policy.resolves_split_brain(),
+            )
+        })
     }
 
-    /// Nobody leads, for this reason.
-    pub fn nobody(&self, why: NoLeader) -> bool {
-        self.leader() == Some(Leader::Nobody(why))
+    /// Returns true if the election has no winner for this reason.
+    pub fn has_no_leader(&self, reason: NoWinnerReason) -> bool {
+        self.leader() == Some(Election::NoWinner(reason))
     }
 
-    /// The application has failed too often here.
-    pub fn exhausted(&self) -> bool {
+    /// Returns true if the application has failed too often on this node.
+    pub fn is_exhausted(&self) -> bool {
         self.restart_budget
-            .within(self.now, self.policy.restart_window)
+            .failures_within(self.now, self.policy.restart_window)
             > self.policy.max_restarts
     }
 
-    /// The secondary has everything, is heard and would lead.
-    pub fn peer_ready(&self) -> bool {
-        let ready = |facts: &Facts| facts.state == State::Second && facts.party.willing;
-        // What it says of itself may be from before it knew that it has everything.
-        self.heard().is_some_and(ready)
+    /// Returns true if the peer is a reachable, in-sync secondary that is willing to become
+    /// primary.
+    pub fn is_peer_ready(&self) -> bool {
+        let ready = |peer_state: &AdvertisedState| {
+            peer_state.state == State::Second && peer_state.candidate.willing
+        };
+        // The peer's advertised replica state may predate the end of the resync, so it is not
+        // consulted.
+        self.reachable_peer().is_some_and(ready)
     }
 
-    /// The peer is there, and would lead once it has everything. While it gives the lead away it is about to be.
-    pub fn peer_returns(&self) -> bool {
+    /// Returns true if the peer is reachable and would take the primary role back once it is in
+    /// sync. A peer that is still offering the role counts as willing.
+    pub fn can_return_to_peer(&self) -> bool {
         self.policy.failover
             && self
-                .heard()
-                .is_some_and(|facts| facts.party.willing || facts.offers)
+                .reachable_peer()
+                .is_some_and(|peer_state| peer_state.candidate.willing || peer_state.offers)
     }
 
-    /// Histories parted, both serve, and by rule the peer's wins: its primary led the last common generation.
+    /// Returns true if both nodes are primary in a split brain that automatic resolution decides
+    /// for the peer, because it was the primary of the last common generation.
     pub fn peer_wins_split(&self) -> bool {
-        let rule = self.policy.resolves() && self.serving().is_some();
-        rule && matches!(self.relation(), Some(Relation::Parted { .. }))
-            && self.leader() == Some(Leader::Peer)
+        let rule = self.policy.resolves_split_brain() && self.serving_peer().is_some();
+        rule && matches!(self.relation(), Some(Relation::Diverged { .. }))
+            && self.leader() == Some(Election::Peer)
     }
 
-    /// This node may ask to lead while the peer is lost.
-    pub fn may_lead_alone(&self) -> bool {
-        self.hindrance().is_none()
+    /// Returns true if this node may request promotion while the peer is lost.
+    pub fn may_promote_without_peer(&self) -> bool {
+        self.promotion_blocker().is_none()
     }
 
-    /// What keeps this node from leading while the peer is lost.
-    pub fn hindrance(&self) -> Option<Hindrance> {
+    /// Returns the reason why this node may not become primary while the peer is lost, if there is
+    /// one.
+    pub fn promotion_blocker(&self) -> Option<PromotionBlocker> {
         let replica = &self.replica;
         let secondary = replica.role != Role::Primary;
         match replica.data {
-            _ if replica.current.is_none() => Some(Hindrance::NoData),
-            Data::Inconsistent => Some(Hindrance::Inconsistent),
-            Data::Outdated => Some(Hindrance::Outdated),
-            Data::Uptodate if replica.right == Right::Peer => Some(Hindrance::RightAtPeer),
-            Data::Uptodate
-                if !replica.whole && (secondary || !self.policy.start_after_power_cut) =>
+            _ if replica.current.is_none() => Some(PromotionBlocker::NoData),
+            DataState::Inconsistent => Some(PromotionBlocker::Inconsistent),
+            DataState::Outdated => Some(PromotionBlocker::Outdated),
+            DataState::Uptodate if replica.lease_holder == LeaseHolder::Peer => {
+                Some(PromotionBlocker::LeaseAtPeer)
+            }
+            DataState::Uptodate
+                if !replica.has_all_acked_writes
+                    && (secondary || !self.policy.start_after_power_cut) =>
             {
-                Some(Hindrance::PowerCut)
+                Some(PromotionBlocker::PowerCut)
             }
-            Data::Uptodate if self.needs_consent() => Some(Hindrance::ConsentNeeded),
-            Data::Uptodate if secondary && !self.policy.failover && self.policy.lags => {
-                Some(Hindrance::MayLag)
+            DataState::Uptodate if self.needs_consent() => Some(PromotionBlocker::ConsentNeeded),
+            DataState::Uptodate if secondary && !self.policy.failover && self.policy.is_async => {
+                Some(PromotionBlocker::MayLag)
             }
-            Data::Uptodate if secondary && !self.policy.failover => Some(Hindrance::FailoverOff),
-            // Nobody could tell it whether the primary went on without it meanwhile.
-            Data::Uptodate if secondary && !self.policy.kind.remembers() && !self.live => {
-                Some(Hindrance::SecondaryWaits)
+            DataState::Uptodate if secondary && !self.policy.failover => {
+                Some(PromotionBlocker::FailoverOff)
             }
-            Data::Uptodate => None,
+            // Without a quorum that keeps records, this node cannot learn whether the primary
+            // continued without it.
+            DataState::Uptodate
+                if secondary && !self.policy.kind.keeps_records() && !self.was_in_sync =>
+            {
+                Some(PromotionBlocker::SecondaryWaits)
+            }
+            DataState::Uptodate => None,
         }
     }
 
@@ -244,59 +274,60 @@ impl View {
         self.policy.arbitrates_by_fencing && requirement(&self.replica) == Requirement::Consent
     }
 
-    /// The word that a promotion wants from the operator now.
-    pub fn needed(&self) -> Option<Accept> {
-        match (self.heard(), self.relation()) {
+    /// Returns the `--accept` value that a promotion currently requires, or `None` if it needs
+    /// none.
+    pub fn required_accept(&self) -> Option<Accept> {
+        match (self.reachable_peer(), self.relation()) {
             _ if self.replica.current.is_none() => Some(Accept::First),
-            _ if self.replica.data == Data::Inconsistent => Some(Accept::Inconsistent),
-            (Some(_), Some(Relation::Parted { .. } | Relation::Unrelated)) => Some(Accept::Split),
-            (Some(_), _) if self.leader() == Some(Leader::Me) => None,
+            _ if self.replica.data == DataState::Inconsistent => Some(Accept::Inconsistent),
+            (Some(_), Some(Relation::Diverged { .. } | Relation::Unrelated)) => Some(Accept::Split),
+            (Some(_), _) if self.leader() == Some(Election::Local) => None,
             (Some(_), _) => Some(Accept::Outdated),
-            (None, _) => match self.hindrance() {
-                None | Some(Hindrance::FailoverOff) => None,
+            (None, _) => match self.promotion_blocker() {
+                None | Some(PromotionBlocker::FailoverOff) => None,
                 Some(_) => Some(Accept::Outdated),
             },
         }
     }
 
-    /// For sentences.
-    pub fn quorum(&self) -> &'static str {
+    /// Returns the name of the quorum for messages.
+    pub fn quorum_name(&self) -> &'static str {
         match self.policy.kind {
             QuorumKind::None => "node",
-            kind => kind.words(),
+            kind => kind.description(),
         }
     }
 }
 
-/// What keeps a node from leading while the peer is lost.
+/// The reason why a node may not become primary while its peer is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hindrance {
-    /// Nothing to lead with.
+pub enum PromotionBlocker {
+    /// The node has no data.
     NoData,
-    /// Half a copy.
+    /// The data is inconsistent after an unfinished resync.
     Inconsistent,
-    /// The peer went on.
+    /// The peer has continued without this node.
     Outdated,
-    /// The witness was away: the primary survives.
-    RightAtPeer,
-    /// What was acknowledged from memory may be missing here.
+    /// The peer holds the failover lease, because the witness was unavailable.
+    LeaseAtPeer,
+    /// Writes that were acknowledged from memory may be missing after a crash.
     PowerCut,
     /// This node may have been fenced, or the peer may have started without fencing it.
     ConsentNeeded,
-    /// What was flushed may not have arrived here (`ack = async`): the operator decides.
+    /// Flushed writes may not have been replicated (`ack = async`), so the operator must decide.
     MayLag,
-    /// The operator does not want it.
+    /// The operator has disabled automatic failover.
     FailoverOff,
-    /// Former secondary, started anew, and nobody remembers.
+    /// This node is a restarted secondary, and no quorum has a record of what happened meanwhile.
     SecondaryWaits,
 }
 
-/// A condition on what is known.
+/// A condition on a [`View`].
 #[derive(Clone, Copy, Debug)]
 pub struct Guard {
-    /// For the document.
+    /// The description used in the generated document.
     pub words: &'static str,
-    /// Whether it holds.
+    /// Returns true if the condition holds.
     pub test: fn(&View) -> bool,
 }
 
@@ -306,121 +337,121 @@ macro_rules! guards {
     };
 }
 
-fn behind(view: &View) -> bool {
+fn can_follow_peer(view: &View) -> bool {
     matches!(
         view.relation(),
         Some(Relation::Behind | Relation::Same | Relation::Empty)
     )
 }
 
-fn lost(view: &View) -> bool {
+fn is_peer_lost(view: &View) -> bool {
     view.presence == Presence::Lost
 }
 
-fn hinders(view: &View, hindrance: Hindrance) -> bool {
-    lost(view) && view.hindrance() == Some(hindrance)
+fn is_blocked_by(view: &View, blocker: PromotionBlocker) -> bool {
+    is_peer_lost(view) && view.promotion_blocker() == Some(blocker)
 }
 
-fn restart_left(view: &View) -> bool {
+fn has_restarts_left(view: &View) -> bool {
     view.restart_budget
-        .within(view.now, view.policy.restart_window)
+        .failures_within(view.now, view.policy.restart_window)
         < view.policy.max_restarts
 }
 
-/// Nobody sends anything, or asks for this node's consent.
-fn peer_done(view: &View) -> bool {
+/// Returns true if the peer will neither send more data nor request this node's consent.
+fn is_peer_done(view: &View) -> bool {
     let done = view
-        .heard()
-        .is_some_and(|facts| matches!(facts.state, State::Alone | State::Stop));
-    !view.replication && (lost(view) || done)
+        .reachable_peer()
+        .is_some_and(|peer_state| matches!(peer_state.state, State::Alone | State::Stop));
+    !view.replication && (is_peer_lost(view) || done)
 }
 
-fn ready(view: &View) -> bool {
-    view.in_sync && view.peer_ready()
+fn is_secondary_ready(view: &View) -> bool {
+    view.in_sync && view.is_peer_ready()
 }
 
 guards! {
     ALWAYS "" |_| true;
-    REPLACED "another server has this one's place" |view| view.replaced.is_some();
-    RESTING "resting" |view| view.now < view.rest_until;
-    CHECK_FAILS "a check wants nothing served" |view| view.check.is_some();
-    EXHAUSTED "failed too often" View::exhausted;
-    PEER_SERVES "peer serves, data continues ours" |view| view.serving().is_some() && behind(view);
-    PEER_SERVES_SPLIT "peer serves another history, resolved by rule" |view| {
-        view.serving().is_some() && view.policy.resolves() && matches!(view.relation(), Some(Relation::Parted { .. }))
+    REPLACED "this server has been replaced" |view| view.replaced.is_some();
+    BACKING_OFF "backing off" |view| view.now < view.backoff_until;
+    CHECK_FAILS "a failing check suspends the service" |view| view.blocking_check.is_some();
+    EXHAUSTED "failed too often" View::is_exhausted;
+    PEER_SERVES "peer is primary, its data is the same or newer" |view| view.serving_peer().is_some() && can_follow_peer(view);
+    PEER_SERVES_SPLIT "peer is primary after a split brain that is resolved automatically" |view| {
+        view.serving_peer().is_some() && view.policy.resolves_split_brain() && matches!(view.relation(), Some(Relation::Diverged { .. }))
     };
-    PEER_SERVES_OTHER "peer serves, data do not fit" |view| view.serving().is_some() && !behind(view);
-    I_LEAD "peer heard, this node leads" |view| view.leader() == Some(Leader::Me);
-    PEER_LEADS "peer heard, it leads" |view| view.leader() == Some(Leader::Peer);
-    PEER_LEADS_STILL "peer heard, it leads and has not given way" |view| {
-        let gave_way = view.heard().and_then(|facts| facts.party.replica.yielded_to);
-        view.leader() == Some(Leader::Peer) && (gave_way.is_none() || gave_way != view.replica.intent)
+    PEER_SERVES_OTHER "peer is primary, its data is incompatible" |view| view.serving_peer().is_some() && !can_follow_peer(view);
+    LOCAL_ELECTED "peer reachable, this node is elected" |view| view.leader() == Some(Election::Local);
+    PEER_ELECTED "peer reachable and elected" |view| view.leader() == Some(Election::Peer);
+    PEER_ELECTED_NOT_YIELDED "peer reachable and elected, and has not yielded" |view| {
+        let yielded_to = view.reachable_peer().and_then(|peer_state| peer_state.candidate.replica.yielded_to);
+        view.leader() == Some(Election::Peer) && (yielded_to.is_none() || yielded_to != view.replica.intent)
     };
-    NOBODY_FIRST "no data anywhere" |view| {
-        view.nobody(NoLeader::First) || view.heard().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
+    NO_LEADER_FIRST "no data on either node" |view| {
+        view.has_no_leader(NoWinnerReason::FirstStart) || view.reachable_peer().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
     };
-    NOBODY_SPLIT "histories parted" |view| view.nobody(NoLeader::Split);
-    NOBODY_UNRELATED "unrelated data" |view| view.nobody(NoLeader::Unrelated);
-    NOBODY_UNWILLING "who has everything does not serve" |view| view.nobody(NoLeader::Unwilling);
-    NOBODY_UNUSABLE "no usable data" |view| view.nobody(NoLeader::Unusable);
-    PEER_UNKNOWN "peer not heard yet" |view| view.heard().is_none() && !lost(view);
-    LOST_INCONSISTENT "peer lost, half a copy" |view| hinders(view, Hindrance::Inconsistent);
-    LOST_OUTDATED "peer lost, outdated" |view| hinders(view, Hindrance::Outdated);
-    LOST_RIGHT_AT_PEER "peer lost, agreed that it survives" |view| hinders(view, Hindrance::RightAtPeer);
-    LOST_POWER_CUT "peer lost, own memory lost" |view| hinders(view, Hindrance::PowerCut);
-    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| lost(view) && view.needs_consent();
-    LOST_MAY_LAG "peer lost, which answered ahead of this node" |view| hinders(view, Hindrance::MayLag);
-    LOST_FAILOVER_OFF "peer lost, failover off" |view| hinders(view, Hindrance::FailoverOff);
-    LOST_SECONDARY "peer lost, former secondary, nobody remembers" |view| hinders(view, Hindrance::SecondaryWaits);
-    LOST_MAY_LEAD "peer lost, may lead" |view| lost(view) && view.may_lead_alone();
-    ALL_LOST "replication and all heartbeats lost" |view| lost(view) && !view.replication;
-    ALL_LOST_MAY_LEAD "replication and all heartbeats lost, may lead" |view| lost(view) && !view.replication && view.may_lead_alone();
-    IDLE_I_LEAD "no session, peer does not serve, this node leads" |view| {
-        !view.replication && view.serving().is_none() && view.leader() == Some(Leader::Me)
+    NO_LEADER_SPLIT "split brain" |view| view.has_no_leader(NoWinnerReason::SplitBrain);
+    NO_LEADER_UNRELATED "unrelated data" |view| view.has_no_leader(NoWinnerReason::Unrelated);
+    NO_LEADER_UNWILLING "the node with the most complete data is unwilling" |view| view.has_no_leader(NoWinnerReason::Unwilling);
+    NO_LEADER_UNUSABLE "no usable data" |view| view.has_no_leader(NoWinnerReason::Unusable);
+    PEER_UNKNOWN "peer not contacted yet" |view| view.reachable_peer().is_none() && !is_peer_lost(view);
+    LOST_INCONSISTENT "peer lost, data inconsistent" |view| is_blocked_by(view, PromotionBlocker::Inconsistent);
+    LOST_OUTDATED "peer lost, data outdated" |view| is_blocked_by(view, PromotionBlocker::Outdated);
+    LOST_LEASE_AT_PEER "peer lost, it holds the failover lease" |view| is_blocked_by(view, PromotionBlocker::LeaseAtPeer);
+    LOST_POWER_CUT "peer lost, local page cache lost" |view| is_blocked_by(view, PromotionBlocker::PowerCut);
+    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.needs_consent();
+    LOST_MAY_LAG "peer lost, replication was asynchronous" |view| is_blocked_by(view, PromotionBlocker::MayLag);
+    LOST_FAILOVER_OFF "peer lost, failover off" |view| is_blocked_by(view, PromotionBlocker::FailoverOff);
+    LOST_SECONDARY "peer lost, restarted secondary without a quorum record" |view| is_blocked_by(view, PromotionBlocker::SecondaryWaits);
+    LOST_MAY_PROMOTE "peer lost, this node may be promoted" |view| is_peer_lost(view) && view.may_promote_without_peer();
+    ALL_LOST "replication and all heartbeats lost" |view| is_peer_lost(view) && !view.replication;
+    ALL_LOST_MAY_PROMOTE "replication and all heartbeats lost, this node may be promoted" |view| is_peer_lost(view) && !view.replication && view.may_promote_without_peer();
+    IDLE_LOCAL_ELECTED "no session, peer is not primary, this node is elected" |view| {
+        !view.replication && view.serving_peer().is_none() && view.leader() == Some(Election::Local)
     };
-    IDLE "no session, peer heard and does not serve" |view| {
-        !view.replication && view.heard().is_some() && view.serving().is_none()
+    IDLE "no session, peer is reachable but not primary" |view| {
+        !view.replication && view.reachable_peer().is_some() && view.serving_peer().is_none()
     };
     SUPERSEDED "peer has newer data" |view| view.relation() == Some(Relation::Behind);
-    LOSES_SPLIT "both serve, by rule the peer's history wins" View::peer_wins_split;
-    BOTH_SERVE "both serve, and no rule resolves it" |view| {
-        let parted = matches!(view.relation(), Some(Relation::Parted { .. } | Relation::Unrelated));
-        parted && view.serving().is_some() && !view.policy.resolves()
+    LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split;
+    BOTH_SERVE "both are primary, no automatic resolution" |view| {
+        let has_diverged = matches!(view.relation(), Some(Relation::Diverged { .. } | Relation::Unrelated));
+        has_diverged && view.serving_peer().is_some() && !view.policy.resolves_split_brain()
     };
     IN_SYNC "in sync" |view| view.in_sync;
-    RESTART_LEFT "restarts left" restart_left;
-    PAUSE_DUE "failed again and again" |view| view.now < view.restart_budget.not_before();
-    PEER_DONE "no session; peer goes on alone, has stopped or is lost" peer_done;
-    PEER_READY "secondary ready" ready;
-    PEER_STALE "secondary ready, but with another configuration" |view| ready(view) && view.peer_stale;
-    GAVE_UP "nobody ordered it" |view| view.trouble.is_some() && !view.then_stop;
-    EXHAUSTED_HERE "failed too often, nobody ordered it" |view| view.exhausted() && !view.then_stop;
-    MAY_RETURN "handed over by the peer, which is not in sync since and would take it back" |view| {
-        view.handed && !view.then_stop && view.peer_returns()
+    RESTART_LEFT "restarts left" has_restarts_left;
+    PAUSE_DUE "restart backoff is active" |view| view.now < view.restart_budget.next_start_at();
+    PEER_DONE "no session; peer is degraded, stopped or lost" is_peer_done;
+    PEER_READY "secondary ready" is_secondary_ready;
+    PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| is_secondary_ready(view) && view.peer_config_differs;
+    GAVE_UP "stopping after a failure, not by command" |view| view.last_failure.is_some() && !view.stop_requested;
+    EXHAUSTED_HERE "failed too often, no stop requested" |view| view.is_exhausted() && !view.stop_requested;
+    MAY_RETURN "the peer handed over, has not been in sync since, and would take the module back" |view| {
+        view.was_handed_over && !view.stop_requested && view.can_return_to_peer()
     };
-    RETURN_DUE "failed too often; handed over by the peer, which is not in sync since and would take it back" |view| {
-        view.exhausted() && view.handed && !view.then_stop && !ready(view) && view.peer_returns()
+    RETURN_DUE "failed too often; the peer handed over, has not been in sync since, and would take the module back" |view| {
+        view.is_exhausted() && view.was_handed_over && !view.stop_requested && !is_secondary_ready(view) && view.can_return_to_peer()
     };
-    FAILOVER_READY "secondary ready, failover on" |view| ready(view) && view.policy.failover;
-    THEN_STOP "to be stopped" |view| view.then_stop;
-    STOP_DUE "to be stopped, or failed too often" |view| view.then_stop || view.exhausted();
-    GIVEN_UP "secondary lost, not to be stopped" |view| !ready(view) && !view.then_stop;
-    PREFERRED_READY "preferred node ready and steady, with the same configuration" |view| {
+    FAILOVER_READY "secondary ready, failover on" |view| is_secondary_ready(view) && view.policy.failover;
+    STOP_REQUESTED "stop requested" |view| view.stop_requested;
+    STOP_DUE "stop requested, or failed too often" |view| view.stop_requested || view.is_exhausted();
+    HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
+    PREFERRED_READY "preferred node ready and stable, with the same configuration" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
-        preferred && view.policy.failback && view.policy.failover && view.steady && ready(view) && !view.peer_stale && !view.is_verifying
+        preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
     };
-    ACCEPT_FIRST "accepts: first; no data anywhere, peer serves nothing" |view| {
+    ACCEPT_FIRST "--accept first; no data on either node, peer is not primary" |view| {
         let nothing = view.relation().is_none_or(|relation| relation == Relation::Empty);
-        view.accept == Some(Accept::First) && view.replica.current.is_none() && view.serving().is_none() && nothing
+        view.accept == Some(Accept::First) && view.replica.current.is_none() && view.serving_peer().is_none() && nothing
     };
-    ACCEPT_SPLIT_SERVING "accepts: split; both serve" |view| {
-        let parted = matches!(view.relation(), Some(Relation::Parted { .. } | Relation::Unrelated));
-        parted && view.accept == Some(Accept::Split)
+    ACCEPT_SPLIT_SERVING "--accept split; both are primary" |view| {
+        let has_diverged = matches!(view.relation(), Some(Relation::Diverged { .. } | Relation::Unrelated));
+        has_diverged && view.accept == Some(Accept::Split)
     };
-    PEER_HAS_IT "peer serves" |view| view.serving().is_some();
-    WORD_FITS "accepts what is lost" |view| {
-        let needed = view.needed();
+    PEER_IS_PRIMARY "peer is primary" |view| view.serving_peer().is_some();
+    ACCEPT_MATCHES "--accept matches the possible loss" |view| {
+        let needed = view.required_accept();
         needed.is_some() && needed != Some(Accept::First) && view.accept == needed
     };
-    NO_WORD_NEEDED "nothing is lost" |view| view.needed().is_none();
+    NO_ACCEPT_NEEDED "no --accept needed" |view| view.required_accept().is_none();
 }

@@ -1,89 +1,98 @@
-//! Whether the other node is heard. Beats go out on every network at every pulse; one heard on any network is enough.
+//! Failure detection by heartbeats. A heartbeat is sent on every network at every interval, and one
+//! that arrives on any network is enough.
 //!
-//! Silence is counted in time during which *we* listened: a tick that comes late adds no more than two pulses, so our own
-//! pause neither declares the peer lost nor hides that it was.
+//! Silence is measured only over time in which this process was running. A late tick adds at most
+//! two intervals, so a local pause neither declares the peer lost nor hides its loss.
 //!
-//! A peer that is not heard yet, or no more, is heard by a beat that tells of one which this start sent just now: one round trip.
-//! Whatever was recorded before cannot do that. From then on its beats are in order. Authentication is the shell's: a beat that is not
-//! from a key of this cluster never gets here.
+//! An unknown or lost peer becomes reachable through a heartbeat that echoes one sent recently by
+//! this run of the daemon, which takes one round trip. A replayed recording cannot do that. From
+//! then on, its heartbeats must arrive in sequence. The caller performs authentication, so only
+//! heartbeats sealed with a cluster key reach this module.
 
 mod peer;
 mod profile;
 #[cfg(test)]
 mod tests;
 
-pub use peer::{Damper, Link, LinkState, Peer, PeerChange, Presence, Stall};
+pub use peer::{Damper, Link, LinkState, PeerChange, PeerMonitor, Presence, Stall};
 pub use profile::Profile;
 
 use crate::NodeId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Most networks between two nodes.
-pub const NETWORKS: usize = 8;
-/// Most bytes of one beat.
-const SIZE: usize = 1024;
+/// The maximum number of networks between two nodes.
+pub const MAX_NETWORKS: usize = 8;
+/// The maximum size of an encoded heartbeat in bytes.
+const MAX_HEARTBEAT_BYTES: usize = 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Beat {
-    /// Who speaks.
+pub struct Heartbeat {
+    /// The sending node.
     pub from: NodeId,
     pub boot: Uuid,
-    /// Counts the starts of its daemon; on its disk before the first beat. An earlier one is a replay, unless it tells of beats of ours
-    /// that were sent just now.
+    /// The number of times that the sender's daemon has started, recorded on disk before its first
+    /// heartbeat. A lower epoch is treated as a replay unless the heartbeat echoes one that the
+    /// recipient sent recently.
     pub epoch: u64,
-    /// Place in this daemon's beats on this network, from 1.
+    /// The sequence number within this epoch and network, starting at 1.
     pub seq: u64,
-    /// On which network it was sent.
+    /// The network on which the heartbeat was sent.
     pub network: u8,
-    /// What it heard of us, per network: the proof that it hears, and that this beat is of now.
-    pub heard: Vec<LastBeat>,
-    /// Version of what it tells of its modules, which travels apart: the beat stays small however many there are.
-    pub facts: u64,
-    /// Which servers of their names the speaker and the hearer are; none: both the first ones, as programs before this knew.
+    /// The last heartbeat that the sender received from the recipient on each network. It proves
+    /// that the reverse path works and that this heartbeat is fresh.
+    #[serde(rename = "heard")]
+    pub echoes: Vec<HeartbeatId>,
+    /// The version of the sender's advertised module state. The state itself is sent separately, so
+    /// the heartbeat's size does not depend on the number of modules.
+    #[serde(rename = "facts")]
+    pub state_version: u64,
+    /// The serial numbers of the sender and the recipient. `None` means that both are the original
+    /// servers, as older versions assume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub servers: Option<Said>,
+    pub servers: Option<ServerSerials>,
 }
 
-/// The last beat that was heard on a network.
+/// Identifies the last heartbeat received on a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastBeat {
+pub struct HeartbeatId {
     pub network: u8,
-    /// The speaker's epoch.
+    /// The epoch of that heartbeat's sender.
     pub epoch: u64,
-    /// The beat's place.
+    /// The sequence number of that heartbeat.
     pub seq: u64,
 }
 
-/// What a beat says of servers: the speaker's own, and the one that it expects where it speaks to.
+/// The serial numbers in a heartbeat, which distinguish a server from its replacement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Said {
-    /// The speaker's.
-    pub own: u32,
-    /// The hearer's, as the speaker knows it.
+pub struct ServerSerials {
+    /// The sender's serial number.
+    #[serde(rename = "own")]
+    pub sender: u32,
+    /// The recipient's serial number, as known to the sender.
     pub expected: u32,
 }
 
-/// A datagram that is no beat.
+/// The error for a datagram that is not a valid heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no heartbeat of this version")]
+#[error("not a valid heartbeat of this version")]
 pub struct Malformed;
 
-impl Beat {
-    /// For the wire.
+impl Heartbeat {
+    /// Encodes the heartbeat for the wire.
     pub fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec(self).expect("plain data becomes MessagePack")
+        rmp_serde::to_vec(self).expect("plain data always encodes as MessagePack")
     }
 
-    /// From the wire. Nothing that arrives makes this allocate more than it brought.
-    pub fn decode(bytes: &[u8]) -> Result<Beat, Malformed> {
-        if bytes.len() > SIZE {
+    /// Decodes a heartbeat. No input makes this allocate more than its own size.
+    pub fn decode(bytes: &[u8]) -> Result<Heartbeat, Malformed> {
+        if bytes.len() > MAX_HEARTBEAT_BYTES {
             return Err(Malformed);
         }
-        let beat: Beat = rmp_serde::from_slice(bytes).map_err(|_| Malformed)?;
-        if beat.heard.len() > NETWORKS || usize::from(beat.network) >= NETWORKS {
+        let heartbeat: Heartbeat = rmp_serde::from_slice(bytes).map_err(|_| Malformed)?;
+        if heartbeat.echoes.len() > MAX_NETWORKS || usize::from(heartbeat.network) >= MAX_NETWORKS {
             return Err(Malformed);
         }
-        Ok(beat)
+        Ok(heartbeat)
     }
 }

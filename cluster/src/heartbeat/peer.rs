@@ -1,110 +1,117 @@
-//! One peer over all networks, and what is known of each. What comes and goes is believed later each time it comes.
+//! The reachability of one peer, overall and on each network, with exponential damping for a
+//! flapping peer.
 
 use super::profile::Profile;
-use super::{Beat, LastBeat, NETWORKS};
+use super::{Heartbeat, HeartbeatId, MAX_NETWORKS};
 use crate::{Moment, NodeId};
 use std::time::Duration;
 use uuid::Uuid;
 
-/// So far one network may be behind another one. More would let beats of a network that was cut, recorded there, speak for a dead peer.
-const BEHIND: u64 = 2;
+/// How many heartbeats one network may lag behind another. With more, heartbeats recorded on a
+/// disconnected network could be replayed to make a dead peer appear alive.
+const MAX_NETWORK_LAG: u64 = 2;
 
-/// Whether the peer is there.
+/// The reachability of the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// Not heard since we started, and we have not listened for long.
+    /// No heartbeat has been received since this daemon started, and the startup wait has not
+    /// expired.
     Unknown,
-    /// Heard on some network.
-    Heard,
-    /// Silent on every network for `promote`.
+    /// Heartbeats arrive on at least one network.
+    Reachable,
+    /// No heartbeat has arrived on any network for `promote`.
     Lost,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerChange {
-    /// The peer as a whole.
+    /// The peer's overall reachability changed.
     Presence(Presence),
-    /// One network: reported, changes nothing as long as another one carries.
+    /// The state of one network changed. This is only reported as long as another network works.
     Link(u8, LinkState),
-    /// The peer's daemon has started anew.
+    /// The peer's daemon has restarted.
     Restarted,
-    /// The peer's host has.
+    /// The peer's host has rebooted.
     Rebooted,
-    /// What the peer tells of its modules has this version now.
-    Facts(u64),
+    /// The peer's advertised module state has this new version.
+    StateVersion(u64),
 }
 
-/// Our own pause.
+/// A pause of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// How late the tick came.
+    /// The delay of the tick.
     pub late: Duration,
-    /// So late that the peer may have given us up: what we think we know of it is old.
+    /// True if the pause was so long that the peer may have declared this node lost. The known
+    /// state of the peer is then stale.
     pub suspect: bool,
 }
 
-/// Accounting of one peer.
+/// The heartbeat state of one peer.
 #[derive(Clone, Debug)]
-pub struct Peer {
+pub struct PeerMonitor {
     node: NodeId,
     profile: Profile,
-    /// Epoch of our own daemon.
-    own: u64,
+    /// The epoch of the local daemon.
+    local_epoch: u64,
     boot: Uuid,
     links: Vec<Link>,
     states: Vec<LinkState>,
     presence: Presence,
-    /// Listened since the start without hearing the peer at all.
-    looked: Duration,
+    /// The running time since the start, which is compared with the startup wait.
+    running_time: Duration,
     last_tick: Moment,
-    /// The start of its daemon that counts, and the highest number of its beats on any network.
+    /// The peer's accepted epoch, and the highest sequence number received from it on any network.
     current: Option<(u64, u64)>,
     peer_boot: Option<Uuid>,
-    facts: u64,
+    state_version: u64,
     damper: Damper,
 }
 
-impl Peer {
-    /// A peer of which nothing is known. `own` and `boot` are of this node's daemon and host.
+impl PeerMonitor {
+    /// Creates the state of an unknown peer. `local_epoch` and `boot` identify this node's daemon
+    /// run and boot.
     pub fn new(
         node: NodeId,
         networks: u8,
         profile: Profile,
-        own: u64,
+        local_epoch: u64,
         boot: Uuid,
         now: Moment,
-    ) -> Peer {
-        let links: Vec<Link> = (0..networks.min(NETWORKS as u8)).map(Link::new).collect();
-        Peer {
+    ) -> PeerMonitor {
+        let links: Vec<Link> = (0..networks.min(MAX_NETWORKS as u8))
+            .map(Link::new)
+            .collect();
+        PeerMonitor {
             node,
             profile,
-            own,
+            local_epoch,
             boot,
             states: vec![LinkState::New; links.len()],
             links,
             presence: Presence::Unknown,
-            looked: Duration::ZERO,
+            running_time: Duration::ZERO,
             last_tick: now,
             current: None,
             peer_boot: None,
-            facts: 0,
+            state_version: 0,
             damper: Damper::new(profile.promote * 2),
         }
     }
 
-    /// Whether it is there.
+    /// Returns the peer's reachability.
     pub fn presence(&self) -> Presence {
         self.presence
     }
 
-    /// The start of its daemon that is heard.
+    /// Returns the epoch of the peer's daemon, or `None` unless it is reachable.
     pub fn epoch(&self) -> Option<u64> {
         self.current
-            .filter(|_| self.presence == Presence::Heard)
+            .filter(|_| self.presence == Presence::Reachable)
             .map(|(epoch, _)| epoch)
     }
 
-    /// Each network: its number, what is known of it, and the silence that was listened to.
+    /// Returns the number, state and measured silence of each network.
     pub fn links(&self) -> impl Iterator<Item = (u8, LinkState, Duration)> {
         self.links
             .iter()
@@ -113,148 +120,163 @@ impl Peer {
             .map(|(at, (link, &state))| (at as u8, state, link.silence()))
     }
 
-    /// Whether it has been there long enough for what can wait (a return to the preferred node).
-    pub fn steady(&mut self, now: Moment) -> bool {
-        self.presence == Presence::Heard && self.damper.steady(now)
+    /// Returns true if the peer has been reachable long enough for non-urgent actions such as
+    /// failback.
+    pub fn is_stable(&mut self, now: Moment) -> bool {
+        self.presence == Presence::Reachable && self.damper.is_stable(now)
     }
 
-    /// The next beat on `network`, from `from`, telling of `facts`.
-    pub fn beat(&mut self, from: NodeId, network: u8, facts: u64) -> Option<Beat> {
-        let is_heard = self.presence == Presence::Heard;
-        let heard = self
+    /// Builds the next heartbeat from node `from` on `network`. Returns `None` if there is no such
+    /// network.
+    pub fn next_heartbeat(
+        &mut self,
+        from: NodeId,
+        network: u8,
+        state_version: u64,
+    ) -> Option<Heartbeat> {
+        let is_reachable = self.presence == Presence::Reachable;
+        let echoes = self
             .links
             .iter()
-            .filter_map(|link| link.told(is_heard))
+            .filter_map(|link| link.echo(is_reachable))
             .collect();
-        let seq = self.links.get_mut(usize::from(network))?.number();
-        Some(Beat {
+        let seq = self.links.get_mut(usize::from(network))?.next_seq();
+        Some(Heartbeat {
             from,
             boot: self.boot,
-            epoch: self.own,
+            epoch: self.local_epoch,
             seq,
             network,
-            heard,
-            facts,
+            echoes,
+            state_version,
             servers: None,
         })
     }
 
-    /// Another server has the node's place: what its predecessor counted means nothing.
-    pub fn successor(&mut self) {
-        self.links.iter_mut().for_each(Link::successor);
+    /// Forgets the peer's epoch, sequence numbers and boot ID, because another server or daemon run
+    /// has taken its place.
+    pub fn reset_peer_identity(&mut self) {
+        self.links.iter_mut().for_each(Link::reset_peer_identity);
         self.current = None;
         self.peer_boot = None;
     }
 
-    /// A beat arrived, authenticated, on the network it names.
-    pub fn receive(&mut self, beat: &Beat, now: Moment) -> Vec<PeerChange> {
+    /// Processes an authenticated heartbeat that arrived on the network that it names.
+    pub fn receive(&mut self, heartbeat: &Heartbeat, now: Moment) -> Vec<PeerChange> {
         let mut changes = Vec::new();
-        if beat.from != self.node {
+        if heartbeat.from != self.node {
             return changes;
         }
-        let network = usize::from(beat.network);
+        let network = usize::from(heartbeat.network);
         if network >= self.links.len() {
             return changes;
         }
-        let heard = self.current.filter(|_| self.presence == Presence::Heard);
-        let follows = heard.is_some_and(|(epoch, seq)| {
-            beat.epoch == epoch && beat.seq.saturating_add(BEHIND) > seq
+        let heard = self
+            .current
+            .filter(|_| self.presence == Presence::Reachable);
+        let is_in_sequence = heard.is_some_and(|(epoch, seq)| {
+            heartbeat.epoch == epoch && heartbeat.seq.saturating_add(MAX_NETWORK_LAG) > seq
         });
-        if !follows && !self.is_of_now(beat) {
-            self.links[network].claim(beat);
+        if !is_in_sequence && !self.is_fresh(heartbeat) {
+            self.links[network].unproven(heartbeat);
             return changes;
         }
-        // A disk that was put back, or another one in its place, has counted fewer starts. While the one that counted
-        // more is heard there is nobody else.
-        if heard.is_some_and(|(epoch, _)| beat.epoch < epoch) {
+        // A restored or replaced disk has a lower epoch. Accept that only once the daemon with the
+        // higher epoch is no longer reachable.
+        if heard.is_some_and(|(epoch, _)| heartbeat.epoch < epoch) {
             return changes;
         }
-        let before = self.current.filter(|&(epoch, _)| epoch != beat.epoch);
+        let before = self.current.filter(|&(epoch, _)| epoch != heartbeat.epoch);
         if let Some((epoch, _)) = before {
-            let boot = self.peer_boot.filter(|_| epoch < beat.epoch);
-            self.successor();
+            let boot = self.peer_boot.filter(|_| epoch < heartbeat.epoch);
+            self.reset_peer_identity();
             self.peer_boot = boot;
         }
-        if !self.links[network].receive(beat, self.own, now) {
+        if !self.links[network].receive(heartbeat, self.local_epoch, now) {
             return changes;
         }
         self.current = Some((
-            beat.epoch,
-            self.current.map_or(beat.seq, |(_, seq)| seq.max(beat.seq)),
+            heartbeat.epoch,
+            self.current
+                .map_or(heartbeat.seq, |(_, seq)| seq.max(heartbeat.seq)),
         ));
         if before.is_some() {
             changes.push(PeerChange::Restarted);
         }
         if self
             .peer_boot
-            .replace(beat.boot)
-            .is_some_and(|boot| boot != beat.boot)
+            .replace(heartbeat.boot)
+            .is_some_and(|boot| boot != heartbeat.boot)
         {
             changes.push(PeerChange::Rebooted);
         }
-        if self.facts != beat.facts {
-            self.facts = beat.facts;
-            changes.push(PeerChange::Facts(beat.facts));
+        if self.state_version != heartbeat.state_version {
+            self.state_version = heartbeat.state_version;
+            changes.push(PeerChange::StateVersion(heartbeat.state_version));
         }
-        if self.presence != Presence::Heard {
-            self.presence = Presence::Heard;
-            self.damper.back(now);
-            changes.push(PeerChange::Presence(Presence::Heard));
+        if self.presence != Presence::Reachable {
+            self.presence = Presence::Reachable;
+            self.damper.returned_at(now);
+            changes.push(PeerChange::Presence(Presence::Reachable));
         }
-        self.look_at_links(&mut changes);
+        self.update_link_states(&mut changes);
         changes
     }
 
-    /// It answers one of those that we sent within the time in which silence means a loss: who has gone since has answered none of them.
-    fn is_of_now(&self, beat: &Beat) -> bool {
-        let latest = self.profile.promote.as_nanos() / self.profile.pulse.as_nanos().max(1);
-        let latest = u64::try_from(latest).unwrap_or(u64::MAX);
+    /// Returns true if `heartbeat` echoes one that this node sent within the last `promote`. A peer
+    /// that was lost before then cannot have seen any of those.
+    fn is_fresh(&self, heartbeat: &Heartbeat) -> bool {
+        let window =
+            self.profile.promote.as_nanos() / self.profile.heartbeat_interval.as_nanos().max(1);
+        let window = u64::try_from(window).unwrap_or(u64::MAX);
         self.links
             .iter()
-            .any(|link| link.is_of_now(beat, self.own, latest))
+            .any(|link| link.is_fresh(heartbeat, self.local_epoch, window))
     }
 
-    /// Judges. Called at every pulse; that it was not called in time is a pause of our own.
+    /// Updates the peer's state. Call this at every heartbeat interval; a late call indicates a
+    /// pause of this process.
     pub fn tick(&mut self, now: Moment) -> (Vec<PeerChange>, Option<Stall>) {
         let passed = now.saturating_sub(self.last_tick);
         self.last_tick = now;
-        let pulse = self.profile.pulse;
+        let pulse = self.profile.heartbeat_interval;
         let listened = passed.min(pulse * 2);
         let late = passed.saturating_sub(pulse);
-        // What was sent to us meanwhile has not been read yet. Who was lost stays lost, who was heard is listened for
-        // as long as it takes again: a pause neither forgives nor promotes.
+        // Heartbeats sent during a local pause have not been read yet. A lost peer stays lost, and
+        // a reachable one gets the full timeout again, so a pause neither revives the peer nor
+        // causes a promotion.
         let stall = (late >= pulse * 3).then_some(Stall {
             late,
             suspect: passed >= self.profile.degrade,
         });
-        if stall.is_some() && self.presence == Presence::Heard {
-            self.links.iter_mut().for_each(Link::forgive);
+        if stall.is_some() && self.presence == Presence::Reachable {
+            self.links.iter_mut().for_each(Link::reset_silence);
         } else {
             self.links
                 .iter_mut()
                 .for_each(|link| link.tick(now, listened));
         }
-        self.looked += listened;
+        self.running_time += listened;
         let mut changes = Vec::new();
-        self.look_at_links(&mut changes);
+        self.update_link_states(&mut changes);
         let silent = self
             .links
             .iter()
             .all(|link| link.silence() >= self.profile.promote);
         let lost = match self.presence {
-            Presence::Heard => silent,
-            Presence::Unknown => self.looked >= self.profile.look,
+            Presence::Reachable => silent,
+            Presence::Unknown => self.running_time >= self.profile.startup_wait,
             Presence::Lost => false,
         };
         if lost {
             self.presence = Presence::Lost;
-            self.damper.lost(now);
+            self.damper.record_loss(now);
             changes.push(PeerChange::Presence(Presence::Lost));
         }
         (changes, stall)
     }
 
-    fn look_at_links(&mut self, changes: &mut Vec<PeerChange>) {
+    fn update_link_states(&mut self, changes: &mut Vec<PeerChange>) {
         for (at, link) in self.links.iter().enumerate() {
             let state = link.state(&self.profile);
             if self.states[at] != state {
@@ -265,156 +287,164 @@ impl Peer {
     }
 }
 
-/// What is known of a network.
+/// The state of one network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkState {
-    /// Nothing was heard yet.
+    /// No heartbeat has been received yet.
     New,
-    /// Both hear each other.
+    /// Heartbeats pass in both directions.
     Up,
-    /// We hear the peer, it does not hear us.
+    /// This node receives the peer's heartbeats, but the peer does not receive this node's.
     Deaf,
-    /// The peer is silent here.
+    /// No heartbeats arrive from the peer.
     Down,
 }
 
-/// Accounting of one network.
+/// The heartbeat state of one network.
 #[derive(Clone, Debug)]
 pub struct Link {
     network: u8,
-    /// Next own beat.
+    /// The sequence number of the last heartbeat sent.
     sent: u64,
-    /// The peer's last one that counted.
-    heard: Option<LastBeat>,
-    /// The newest one since the last tick that did not prove to be of now.
-    claim: Option<LastBeat>,
-    /// The one before that tick: told back, so that whoever sent it can prove it with the next one.
-    asked: Option<LastBeat>,
-    /// When that was.
-    at: Moment,
-    /// Time that we listened and heard nothing.
+    /// The last accepted heartbeat from the peer.
+    last_received: Option<HeartbeatId>,
+    /// The newest heartbeat since the last tick that was not proven fresh.
+    unproven: Option<HeartbeatId>,
+    /// The unproven heartbeat from before the last tick. It is echoed, so that its sender can prove
+    /// freshness with its next heartbeat.
+    challenge: Option<HeartbeatId>,
+    /// The time at which the last accepted heartbeat arrived.
+    received_at: Moment,
+    /// The running time without a heartbeat.
     silence: Duration,
-    /// Time in which the peer's beats did not tell of newer ones of ours.
-    unheard: Duration,
-    /// Our last beat that the peer told of.
+    /// The running time since the peer last echoed a newer local heartbeat.
+    unechoed: Duration,
+    /// The highest local sequence number that the peer has echoed.
     echoed: u64,
 }
 
 impl Link {
-    /// A network on which nothing was said yet.
+    /// Creates the state of a network without any traffic.
     pub fn new(network: u8) -> Link {
-        let (heard, claim, asked) = (None, None, None);
+        let (last_received, unproven, challenge) = (None, None, None);
         Link {
             network,
             sent: 0,
-            heard,
-            claim,
-            asked,
-            at: Duration::ZERO,
+            last_received,
+            unproven,
+            challenge,
+            received_at: Duration::ZERO,
             silence: Duration::ZERO,
-            unheard: Duration::ZERO,
+            unechoed: Duration::ZERO,
             echoed: 0,
         }
     }
 
-    /// The number of the next beat sent here.
-    pub fn number(&mut self) -> u64 {
+    /// Assigns the sequence number of the next heartbeat on this network.
+    pub fn next_seq(&mut self) -> u64 {
         self.sent += 1;
         self.sent
     }
 
-    /// Another server speaks here from now on.
-    pub fn successor(&mut self) {
-        self.heard = None;
+    /// Forgets the last heartbeat, because another server or daemon run has taken over.
+    pub fn reset_peer_identity(&mut self) {
+        self.last_received = None;
     }
 
-    /// The beat tells of one of our `latest` beats here: it is of now itself, and no replay.
-    pub fn is_of_now(&self, beat: &Beat, own: u64, latest: u64) -> bool {
-        let told = beat
-            .heard
-            .iter()
-            .find(|heard| heard.network == self.network && heard.epoch == own);
-        told.is_some_and(|told| {
-            told.seq <= self.sent && told.seq.saturating_add(latest) > self.sent
+    /// Returns true if `heartbeat` echoes one of the last `window` heartbeats sent on this network,
+    /// which proves that it is not a replay.
+    pub fn is_fresh(&self, heartbeat: &Heartbeat, local_epoch: u64, window: u64) -> bool {
+        let echoed_id = heartbeat.echoes.iter().find(|last_received| {
+            last_received.network == self.network && last_received.epoch == local_epoch
+        });
+        echoed_id.is_some_and(|echoed_id| {
+            echoed_id.seq <= self.sent && echoed_id.seq.saturating_add(window) > self.sent
         })
     }
 
-    /// A beat that may be a replay.
-    pub fn claim(&mut self, beat: &Beat) {
-        let claim = LastBeat {
+    /// Records a heartbeat that may be a replay.
+    pub fn unproven(&mut self, heartbeat: &Heartbeat) {
+        let unproven = HeartbeatId {
             network: self.network,
-            epoch: beat.epoch,
-            seq: beat.seq,
+            epoch: heartbeat.epoch,
+            seq: heartbeat.seq,
         };
         if self
-            .claim
-            .is_none_or(|known| (claim.epoch, claim.seq) > (known.epoch, known.seq))
+            .unproven
+            .is_none_or(|known| (unproven.epoch, unproven.seq) > (known.epoch, known.seq))
         {
-            self.claim = Some(claim);
+            self.unproven = Some(unproven);
         }
     }
 
-    /// What we tell the peer of this network. While one start of its daemon `is_heard`, only a later one is asked for its proof.
-    pub fn told(&self, is_heard: bool) -> Option<LastBeat> {
-        let later = |claim: &LastBeat| {
-            !is_heard || self.heard.is_none_or(|heard| claim.epoch > heard.epoch)
+    /// Returns the heartbeat to echo for this network. While the peer `is_reachable`, only a later
+    /// epoch is challenged to prove its freshness.
+    pub fn echo(&self, is_reachable: bool) -> Option<HeartbeatId> {
+        let later = |unproven: &HeartbeatId| {
+            !is_reachable
+                || self
+                    .last_received
+                    .is_none_or(|last_received| unproven.epoch > last_received.epoch)
         };
-        self.asked.filter(later).or(self.heard)
+        self.challenge.filter(later).or(self.last_received)
     }
 
-    /// Silence that was listened to.
+    /// Returns the running time without a heartbeat.
     pub fn silence(&self) -> Duration {
         self.silence
     }
 
-    /// A beat of the start that counts arrived here at `now`. `own`: epoch of our daemon. Whether it was news.
-    pub fn receive(&mut self, beat: &Beat, own: u64, now: Moment) -> bool {
-        if self.heard.is_some_and(|last| beat.seq <= last.seq) {
+    /// Processes a heartbeat of the accepted epoch. Returns false if it is not newer than the last
+    /// one.
+    pub fn receive(&mut self, heartbeat: &Heartbeat, local_epoch: u64, now: Moment) -> bool {
+        if self
+            .last_received
+            .is_some_and(|last| heartbeat.seq <= last.seq)
+        {
             return false;
         }
-        self.heard = Some(LastBeat {
+        self.last_received = Some(HeartbeatId {
             network: self.network,
-            epoch: beat.epoch,
-            seq: beat.seq,
+            epoch: heartbeat.epoch,
+            seq: heartbeat.seq,
         });
-        self.at = now;
+        self.received_at = now;
         self.silence = Duration::ZERO;
-        let told = beat
-            .heard
-            .iter()
-            .find(|heard| heard.network == self.network && heard.epoch == own);
-        if let Some(told) = told
-            && told.seq > self.echoed
-            && told.seq <= self.sent
+        let echoed_id = heartbeat.echoes.iter().find(|last_received| {
+            last_received.network == self.network && last_received.epoch == local_epoch
+        });
+        if let Some(echoed_id) = echoed_id
+            && echoed_id.seq > self.echoed
+            && echoed_id.seq <= self.sent
         {
-            self.echoed = told.seq;
-            self.unheard = Duration::ZERO;
+            self.echoed = echoed_id.seq;
+            self.unechoed = Duration::ZERO;
         }
         true
     }
 
-    /// We listened for `listened` until `now`.
+    /// Accounts for `listened` of running time up to `now`.
     pub fn tick(&mut self, now: Moment, listened: Duration) {
-        self.asked = self.claim.take();
-        self.silence += listened.min(now.saturating_sub(self.at));
-        self.unheard += listened;
+        self.challenge = self.unproven.take();
+        self.silence += listened.min(now.saturating_sub(self.received_at));
+        self.unechoed += listened;
     }
 
-    /// Silence starts anew: we were not there to listen.
-    pub fn forgive(&mut self) {
-        self.asked = self.claim.take();
+    /// Resets the silence after a pause of this process.
+    pub fn reset_silence(&mut self) {
+        self.challenge = self.unproven.take();
         self.silence = Duration::ZERO;
-        self.unheard = Duration::ZERO;
+        self.unechoed = Duration::ZERO;
     }
 
-    /// What is known now.
+    /// Returns the current state of the network.
     pub fn state(&self, profile: &Profile) -> LinkState {
-        match self.heard {
+        match self.last_received {
             None => LinkState::New,
             _ if self.silence >= profile.degrade => LinkState::Down,
-            // Only who is heard can be said not to hear.
+            // A one-way failure can be diagnosed only while the peer's heartbeats still arrive.
             _ if self.echoed == 0
-                || self.unheard >= profile.degrade && self.silence < profile.degrade / 2 =>
+                || self.unechoed >= profile.degrade && self.silence < profile.degrade / 2 =>
             {
                 LinkState::Deaf
             }
@@ -423,53 +453,56 @@ impl Link {
     }
 }
 
-/// Waits longer after each loss, up to 32 times, and forgets in quiet times.
+/// Flap damping. The hold time doubles with each loss, up to 32 times its base, and is reset after
+/// a quiet period.
 #[derive(Clone, Debug)]
 pub struct Damper {
     base: Duration,
     losses: u32,
     last: Moment,
-    back: Option<Moment>,
+    returned_at: Option<Moment>,
 }
 
-/// Doublings at most.
-const MOST: u32 = 5;
+/// The maximum number of doublings.
+const MAX_DOUBLINGS: u32 = 5;
 
 impl Damper {
-    /// The first return is believed after `base`.
+    /// Creates a damper whose initial hold time is `base`.
     pub fn new(base: Duration) -> Damper {
         Damper {
             base,
             losses: 0,
             last: Moment::ZERO,
-            back: None,
+            returned_at: None,
         }
     }
 
-    /// Gone.
-    pub fn lost(&mut self, now: Moment) {
-        self.losses = (self.losses + 1).min(MOST + 1);
+    /// Records a loss.
+    pub fn record_loss(&mut self, now: Moment) {
+        self.losses = (self.losses + 1).min(MAX_DOUBLINGS + 1);
         self.last = now;
-        self.back = None;
+        self.returned_at = None;
     }
 
-    /// There again.
-    pub fn back(&mut self, now: Moment) {
-        self.back = Some(now);
+    /// Records that the peer is reachable again.
+    pub fn returned_at(&mut self, now: Moment) {
+        self.returned_at = Some(now);
     }
 
-    /// How long it must stay.
-    pub fn hold(&self) -> Duration {
-        self.base * (1 << self.losses.saturating_sub(1).min(MOST))
+    /// Returns how long the peer must stay reachable to count as stable.
+    pub fn hold_time(&self) -> Duration {
+        self.base * (1 << self.losses.saturating_sub(1).min(MAX_DOUBLINGS))
     }
 
-    /// Whether it has been there long enough to be relied on for what can wait.
-    pub fn steady(&mut self, now: Moment) -> bool {
-        let Some(back) = self.back else { return false };
-        let steady = now.saturating_sub(back) >= self.hold();
-        if steady && now.saturating_sub(self.last) > self.base * (2 << MOST) {
+    /// Returns true if the peer has been reachable long enough for non-urgent actions.
+    pub fn is_stable(&mut self, now: Moment) -> bool {
+        let Some(returned_at) = self.returned_at else {
+            return false;
+        };
+        let stable = now.saturating_sub(returned_at) >= self.hold_time();
+        if stable && now.saturating_sub(self.last) > self.base * (2 << MAX_DOUBLINGS) {
             self.losses = 0;
         }
-        steady
+        stable
     }
 }

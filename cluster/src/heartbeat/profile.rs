@@ -1,34 +1,45 @@
-//! How fast is fast: every time of detection and patience, with its reason, in this one file.
+//! Timing profiles: all failure detection intervals and timeouts, each with its rationale.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Times of one cluster.
+/// The timings of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
-    /// Between beats: several must be lost in a row before silence means anything.
-    pub pulse: Duration,
-    /// Silence on the replication after which the primary asks to go on alone. Shorter than `promote`, so that a cut
-    /// link leaves the application where it is: the primary has its grant before the secondary may ask.
+    /// The interval between heartbeats (`pulse`). Several must be lost in a row before a timeout
+    /// expires.
+    #[serde(rename = "pulse")]
+    pub heartbeat_interval: Duration,
+    /// The silence on the replication connection after which the primary requests degraded mode. It
+    /// is shorter than `promote`, so that after a link failure the primary has its grant before the
+    /// secondary may request one, and the application stays in place.
     pub degrade: Duration,
-    /// Silence on all networks after which the secondary may ask to be promoted.
+    /// The silence on all networks after which the secondary may request promotion.
     pub promote: Duration,
-    /// How long the peer's own answer is waited for before the quorum is asked: a few round trips, since the peer's
-    /// consent is worth more (it is on its disk) and costs the witness nothing.
-    pub patience: Duration,
-    /// Between repetitions of an unanswered question.
+    /// How long to wait for the peer's response before querying the quorum (`patience`). It covers
+    /// a few round trips, because the peer's consent is preferable: it is recorded on the peer's
+    /// disk and does not load the witness.
+    #[serde(rename = "patience")]
+    pub peer_timeout: Duration,
+    /// The interval between retransmissions of an unanswered request.
     pub resend: Duration,
-    /// The witness is away after so much silence: then an in-sync pair agrees that the primary survives. Long enough that
-    /// a restart of the witness changes nothing.
+    /// The silence after which the witness counts as unavailable, so that an in-sync pair moves the
+    /// failover lease to the primary. It is long enough for a restart of the witness to have no
+    /// effect.
     pub witness_away: Duration,
-    /// Between questions to the witness while all is well: idle clusters cost it little.
-    pub witness_pulse: Duration,
-    /// After the start, how long the peer is looked for before it counts as lost: both machines of a rack rarely boot
-    /// in the same second.
-    pub look: Duration,
-    /// Held replies are answered with an error after this long: an application must not hang for ever.
-    pub hold: Duration,
-    /// How long all must be well before a module returns to its preferred node by itself.
+    /// The interval between requests to the witness during normal operation (`witness_pulse`),
+    /// which keeps idle clusters cheap.
+    #[serde(rename = "witness_pulse")]
+    pub witness_poll_interval: Duration,
+    /// How long to wait for the peer after startup before it counts as lost (`look`). Two machines
+    /// rarely finish booting in the same second.
+    #[serde(rename = "look")]
+    pub startup_wait: Duration,
+    /// The time after which suspended requests fail with an error (`hold`), so that an application
+    /// never hangs indefinitely.
+    #[serde(rename = "hold")]
+    pub suspend_timeout: Duration,
+    /// How long the pair must be healthy before a module fails back to its preferred node.
     pub settle: Duration,
 }
 
@@ -37,64 +48,67 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Profile {
-    /// Two hosts on one quiet switch, cores of their own: a hiccup of 150 ms is a failure.
+    /// For two hosts with dedicated cores on one lightly loaded switch. An interruption of 150 ms
+    /// counts as a failure.
     pub const FAST: Profile = Profile {
-        pulse: ms(25),
+        heartbeat_interval: ms(25),
         degrade: ms(150),
         promote: ms(250),
-        patience: ms(30),
+        peer_timeout: ms(30),
         resend: ms(50),
         witness_away: ms(1_000),
-        witness_pulse: ms(250),
-        look: ms(3_000),
-        hold: ms(30_000),
+        witness_poll_interval: ms(250),
+        startup_wait: ms(3_000),
+        suspend_timeout: ms(30_000),
         settle: ms(60_000),
     };
 
-    /// The default: a scheduler under load and a switch that relearns stay below half a second.
+    /// The default. Scheduling delays under load and switch relearning stay below half a second.
     pub const LAN: Profile = Profile {
-        pulse: ms(100),
+        heartbeat_interval: ms(100),
         degrade: ms(1_000),
         promote: ms(1_500),
-        patience: ms(150),
+        peer_timeout: ms(150),
         resend: ms(200),
         witness_away: ms(3_000),
-        witness_pulse: ms(1_000),
-        look: ms(5_000),
-        hold: ms(60_000),
+        witness_poll_interval: ms(1_000),
+        startup_wait: ms(5_000),
+        suspend_timeout: ms(60_000),
         settle: ms(60_000),
     };
 
-    /// Virtual machines that are paused for up to 10 s (snapshot, migration): that must pass for health.
+    /// For virtual machines, which may be paused for up to 10 s (snapshot, migration) without
+    /// having failed.
     pub const VIRTUAL: Profile = Profile {
-        pulse: ms(250),
+        heartbeat_interval: ms(250),
         degrade: ms(11_000),
         promote: ms(13_000),
-        patience: ms(500),
+        peer_timeout: ms(500),
         resend: ms(500),
         witness_away: ms(20_000),
-        witness_pulse: ms(2_000),
-        look: ms(20_000),
-        hold: ms(120_000),
+        witness_poll_interval: ms(2_000),
+        startup_wait: ms(20_000),
+        suspend_timeout: ms(120_000),
         settle: ms(300_000),
     };
 
-    /// Links of tens of milliseconds that lose packets for seconds while routes change.
+    /// For links with a latency of tens of milliseconds that drop packets for seconds while routes
+    /// change.
     pub const WAN: Profile = Profile {
-        pulse: ms(250),
+        heartbeat_interval: ms(250),
         degrade: ms(5_000),
         promote: ms(7_500),
-        patience: ms(1_000),
+        peer_timeout: ms(1_000),
         resend: ms(1_000),
         witness_away: ms(15_000),
-        witness_pulse: ms(2_000),
-        look: ms(15_000),
-        hold: ms(120_000),
+        witness_poll_interval: ms(2_000),
+        startup_wait: ms(15_000),
+        suspend_timeout: ms(120_000),
         settle: ms(300_000),
     };
 
-    /// By the word in `cluster.toml`.
-    pub fn named(name: &str) -> Option<Profile> {
+    /// Returns the profile with this name in `cluster.toml`, or `None` if there is none.
+    pub fn from_name(name: &str) -> Option<Profile> {
         match name {
             "fast" => Some(Profile::FAST),
             "lan" => Some(Profile::LAN),
@@ -104,17 +118,18 @@ impl Profile {
         }
     }
 
-    /// What is wrong with times that were set one by one, in the operator's words.
-    pub fn fault(&self) -> Option<&'static str> {
-        if self.pulse.is_zero() {
-            Some("pulse must be more than 0")
-        } else if self.degrade < self.pulse * 4 {
-            Some("degrade must be at least four pulses: one lost beat is no failure")
-        } else if self.promote < self.degrade + self.patience.max(self.pulse * 2) {
+    /// Checks individually configured timings for consistency. Returns a message for the operator
+    /// if they are invalid.
+    pub fn validation_error(&self) -> Option<&'static str> {
+        if self.heartbeat_interval.is_zero() {
+            Some("pulse must be greater than 0")
+        } else if self.degrade < self.heartbeat_interval * 4 {
+            Some("degrade must be at least four times pulse: one lost heartbeat is not a failure")
+        } else if self.promote < self.degrade + self.peer_timeout.max(self.heartbeat_interval * 2) {
             Some(
-                "promote must exceed degrade by the patience and by two pulses: a cut link must leave the application where it is",
+                "promote must exceed degrade by at least patience and by at least twice pulse: a link failure must not move the application",
             )
-        } else if self.hold < self.promote {
+        } else if self.suspend_timeout < self.promote {
             Some("hold must not be shorter than promote")
         } else {
             None

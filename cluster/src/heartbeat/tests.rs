@@ -9,8 +9,8 @@ fn ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
 
-fn peer(node: u16, epoch: u64) -> Peer {
-    Peer::new(
+fn peer(node: u16, epoch: u64) -> PeerMonitor {
+    PeerMonitor::new(
         NodeId(node),
         2,
         LAN,
@@ -20,10 +20,10 @@ fn peer(node: u16, epoch: u64) -> Peer {
     )
 }
 
-/// Two nodes and the time; `one` looks at node 2.
+/// Two nodes and a clock. `one` is node 1's monitor of node 2, and `two` is the reverse.
 struct Pair {
-    one: Peer,
-    two: Peer,
+    one: PeerMonitor,
+    two: PeerMonitor,
     now: u64,
     changes: Vec<PeerChange>,
 }
@@ -38,17 +38,18 @@ impl Pair {
         }
     }
 
-    /// `beats` pulses; `carries(network, to_one)` says which links carry.
-    fn run(&mut self, beats: u64, carries: impl Fn(u8, bool) -> bool) {
-        for _ in 0..beats {
+    /// Runs `rounds` heartbeat intervals. `delivers(network, to_one)` selects the links that
+    /// deliver.
+    fn run(&mut self, heartbeats: u64, delivers: impl Fn(u8, bool) -> bool) {
+        for _ in 0..heartbeats {
             self.now += 100;
             for network in 0..2 {
-                let theirs = self.two.beat(NodeId(2), network, 0).unwrap();
-                let ours = self.one.beat(NodeId(1), network, 0).unwrap();
-                if carries(network, true) {
+                let theirs = self.two.next_heartbeat(NodeId(2), network, 0).unwrap();
+                let ours = self.one.next_heartbeat(NodeId(1), network, 0).unwrap();
+                if delivers(network, true) {
                     self.changes.extend(self.one.receive(&theirs, ms(self.now)));
                 }
-                if carries(network, false) {
+                if delivers(network, false) {
                     self.two.receive(&ours, ms(self.now));
                 }
             }
@@ -63,54 +64,58 @@ impl Pair {
 }
 
 #[test]
-fn profiles_are_sound_and_the_promised_times_hold() {
+fn profiles_are_valid_and_match_documented_timings() {
     for profile in [Profile::FAST, Profile::LAN, Profile::VIRTUAL, Profile::WAN] {
-        assert_eq!(profile.fault(), None, "{profile:?}");
+        assert_eq!(profile.validation_error(), None, "{profile:?}");
     }
     assert_eq!((LAN.degrade, LAN.promote), (ms(1000), ms(1500)));
     assert!(Profile::FAST.promote < ms(500));
     assert!(
         Profile::VIRTUAL.degrade > ms(10_000),
-        "a pause of 10 s is health"
+        "a pause of 10 s must not count as a failure"
     );
     assert!(
         Profile {
             promote: LAN.degrade,
             ..LAN
         }
-        .fault()
+        .validation_error()
         .is_some()
     );
-    assert_eq!(Profile::named("lan"), Some(LAN));
-    assert_eq!(Profile::named("slow"), None);
+    assert_eq!(Profile::from_name("lan"), Some(LAN));
+    assert_eq!(Profile::from_name("slow"), None);
 }
 
 #[test]
-fn one_network_is_enough_and_its_loss_is_told() {
+fn one_network_suffices_and_link_loss_is_reported() {
     let mut pair = Pair::new();
     pair.run(20, |_, _| true);
-    assert_eq!(pair.one.presence(), Presence::Heard);
+    assert_eq!(pair.one.presence(), Presence::Reachable);
     pair.take();
     pair.run(50, |network, _| network == 1);
-    assert_eq!(pair.one.presence(), Presence::Heard);
+    assert_eq!(pair.one.presence(), Presence::Reachable);
     assert_eq!(pair.take(), [PeerChange::Link(0, LinkState::Down)]);
     pair.run(14, |_, _| false);
     assert_eq!(
         pair.one.presence(),
-        Presence::Heard,
-        "not before the time to promote"
+        Presence::Reachable,
+        "not lost before the promote timeout"
     );
     pair.run(1, |_, _| false);
     assert_eq!(pair.one.presence(), Presence::Lost);
 }
 
 #[test]
-fn a_one_way_link_is_seen_by_the_side_that_hears() {
+fn receiving_side_detects_a_one_way_link() {
     let mut pair = Pair::new();
     pair.run(20, |_, _| true);
     pair.take();
     pair.run(30, |_, to_one| to_one);
-    assert_eq!(pair.one.presence(), Presence::Heard, "who speaks is alive");
+    assert_eq!(
+        pair.one.presence(),
+        Presence::Reachable,
+        "a peer whose heartbeats arrive is alive"
+    );
     assert_eq!(
         pair.take(),
         [
@@ -122,7 +127,7 @@ fn a_one_way_link_is_seen_by_the_side_that_hears() {
 }
 
 #[test]
-fn our_own_pause_neither_promotes_nor_forgives() {
+fn local_pause_does_not_change_peer_reachability() {
     let mut pair = Pair::new();
     pair.run(20, |_, _| true);
     pair.run(10, |_, _| false);
@@ -130,8 +135,8 @@ fn our_own_pause_neither_promotes_nor_forgives() {
     let (changes, stall) = pair.one.tick(ms(pair.now));
     assert_eq!(
         pair.one.presence(),
-        Presence::Heard,
-        "a late tick does not promote: {changes:?}"
+        Presence::Reachable,
+        "a late tick must not declare the peer lost: {changes:?}"
     );
     assert_eq!(
         stall,
@@ -143,14 +148,18 @@ fn our_own_pause_neither_promotes_nor_forgives() {
     pair.run(14, |_, _| false);
     assert_eq!(
         pair.one.presence(),
-        Presence::Heard,
-        "we have to listen anew"
+        Presence::Reachable,
+        "the timeout restarts after a local pause"
     );
     pair.run(1, |_, _| false);
     assert_eq!(pair.one.presence(), Presence::Lost);
     pair.now += 60_000;
     pair.one.tick(ms(pair.now));
-    assert_eq!(pair.one.presence(), Presence::Lost, "nor does it forgive");
+    assert_eq!(
+        pair.one.presence(),
+        Presence::Lost,
+        "a local pause must not revive a lost peer"
+    );
 }
 
 #[test]
@@ -165,31 +174,31 @@ fn many_short_pauses_do_not_hide_a_loss() {
 }
 
 #[test]
-fn a_beat_is_worth_nothing_the_second_time_nor_after_a_newer_start() {
+fn replayed_and_old_epoch_heartbeats_are_ignored() {
     let mut pair = Pair::new();
     pair.two = peer(1, 7);
     pair.run(5, |_, _| true);
     assert_eq!(pair.one.epoch(), Some(7));
-    let recorded: Vec<Beat> = (0..2)
-        .map(|network| pair.two.beat(NodeId(2), network, 0).unwrap())
+    let recorded: Vec<Heartbeat> = (0..2)
+        .map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap())
         .collect();
     recorded
         .iter()
-        .for_each(|beat| drop(pair.one.receive(beat, ms(pair.now))));
+        .for_each(|heartbeat| drop(pair.one.receive(heartbeat, ms(pair.now))));
     for _ in 0..15 {
         pair.now += 100;
         recorded
             .iter()
-            .for_each(|beat| drop(pair.one.receive(beat, ms(pair.now))));
+            .for_each(|heartbeat| drop(pair.one.receive(heartbeat, ms(pair.now))));
         pair.one.tick(ms(pair.now));
     }
     assert_eq!(
         (pair.one.presence(), pair.one.epoch()),
         (Presence::Lost, None),
-        "replays are silence"
+        "replayed heartbeats count as silence"
     );
     pair.take();
-    pair.two = Peer::new(NodeId(1), 2, LAN, 8, Uuid::from_u128(9), ms(0));
+    pair.two = PeerMonitor::new(NodeId(1), 2, LAN, 8, Uuid::from_u128(9), ms(0));
     pair.run(3, |_, _| true);
     let changes = pair.take();
     assert!(
@@ -197,64 +206,67 @@ fn a_beat_is_worth_nothing_the_second_time_nor_after_a_newer_start() {
         "{changes:?}"
     );
     let mut old = peer(1, 7);
-    let old: Vec<Beat> = (0..50)
-        .map(|_| old.beat(NodeId(2), 0, 0).unwrap())
+    let old: Vec<Heartbeat> = (0..50)
+        .map(|_| old.next_heartbeat(NodeId(2), 0, 0).unwrap())
         .collect();
     assert!(
         old.iter()
-            .all(|beat| pair.one.receive(beat, ms(pair.now)).is_empty())
+            .all(|heartbeat| pair.one.receive(heartbeat, ms(pair.now)).is_empty())
     );
 }
 
-/// What was recorded before this daemon started made a dead node count as heard: no failover.
+/// Regression test: replaying heartbeats recorded before this daemon started made a dead node
+/// appear reachable, which prevented failover.
 #[test]
-fn what_was_recorded_before_this_start_does_not_count() {
+fn heartbeats_recorded_before_local_restart_are_ignored() {
     let mut pair = Pair::new();
     pair.run(20, |_, _| true);
     let mut recorded = Vec::new();
     for _ in 0..60 {
         pair.run(1, |_, to_one| !to_one);
-        recorded.extend((0..2).map(|network| pair.two.beat(NodeId(2), network, 0).unwrap()));
+        recorded
+            .extend((0..2).map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap()));
     }
-    // The other node is dead; this one's daemon has started anew.
+    // The other node is dead, and this node's daemon has restarted.
     let mut one = peer(2, 2);
-    for (at, beats) in (1..=60).zip(recorded.chunks(2)) {
-        beats
+    for (at, heartbeats) in (1..=60).zip(recorded.chunks(2)) {
+        heartbeats
             .iter()
-            .for_each(|beat| assert_eq!(one.receive(beat, ms(at * 100)), []));
+            .for_each(|heartbeat| assert_eq!(one.receive(heartbeat, ms(at * 100)), []));
         one.tick(ms(at * 100));
-        (0..2).for_each(|network| drop(one.beat(NodeId(1), network, 0)));
+        (0..2).for_each(|network| drop(one.next_heartbeat(NodeId(1), network, 0)));
     }
     assert_eq!(one.presence(), Presence::Lost);
 }
 
-/// Beats of a network that was cut were never heard here, so each is new. They speak for nobody who has died since.
+/// Heartbeats recorded on a disconnected network never arrived, so each appears new. Replaying them
+/// must not keep a dead peer reachable.
 #[test]
-fn what_was_recorded_behind_a_cut_does_not_prolong_a_life() {
+fn replay_from_disconnected_network_does_not_hide_loss() {
     let mut pair = Pair::new();
     pair.run(20, |_, _| true);
     let mut recorded = Vec::new();
     for _ in 0..60 {
         pair.run(1, |network, _| network == 0);
-        recorded.push(pair.two.beat(NodeId(2), 1, 0).unwrap());
-        pair.two.beat(NodeId(2), 0, 0).unwrap();
+        recorded.push(pair.two.next_heartbeat(NodeId(2), 1, 0).unwrap());
+        pair.two.next_heartbeat(NodeId(2), 0, 0).unwrap();
     }
-    for beat in recorded {
+    for heartbeat in recorded {
         pair.now += 100;
-        pair.one.receive(&beat, ms(pair.now));
-        (0..2).for_each(|network| drop(pair.one.beat(NodeId(1), network, 0)));
+        pair.one.receive(&heartbeat, ms(pair.now));
+        (0..2).for_each(|network| drop(pair.one.next_heartbeat(NodeId(1), network, 0)));
         pair.one.tick(ms(pair.now));
     }
     assert_eq!(pair.one.presence(), Presence::Lost);
 }
 
 #[test]
-fn a_new_start_of_either_is_heard_after_one_round_trip() {
+fn restarted_daemon_is_reachable_after_one_round_trip() {
     let mut pair = Pair::new();
     pair.run(2, |_, _| true);
     assert_eq!(
         (pair.one.presence(), pair.two.presence()),
-        (Presence::Heard, Presence::Heard)
+        (Presence::Reachable, Presence::Reachable)
     );
     for epoch in 2..5 {
         pair.two = peer(1, epoch);
@@ -263,41 +275,42 @@ fn a_new_start_of_either_is_heard_after_one_round_trip() {
     }
 }
 
-/// A disk that was put back had counted fewer starts, and was not heard until the listener started anew.
+/// Regression test: a peer with a restored disk had a lower epoch and stayed unreachable until the
+/// local daemon restarted.
 #[test]
-fn an_earlier_start_is_heard_when_it_proves_to_be_of_now() {
+fn lower_epoch_is_accepted_once_proven_fresh() {
     let mut pair = Pair::new();
     pair.two = peer(1, 7);
     pair.run(20, |_, _| true);
-    let recorded: Vec<Beat> = (0..2)
-        .map(|network| pair.two.beat(NodeId(2), network, 0).unwrap())
+    let recorded: Vec<Heartbeat> = (0..2)
+        .map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap())
         .collect();
     pair.two = peer(1, 3);
     pair.run(5, |_, _| true);
     assert!(
         !pair.take().contains(&PeerChange::Restarted),
-        "the one that counted more may be there still"
+        "the daemon with the higher epoch may still be alive"
     );
     pair.run(20, |_, to_one| !to_one);
     assert_eq!(pair.one.presence(), Presence::Lost);
     pair.run(2, |_, _| true);
     assert!(pair.take().contains(&PeerChange::Restarted));
-    assert_eq!(pair.one.presence(), Presence::Heard);
+    assert_eq!(pair.one.presence(), Presence::Reachable);
     pair.run(20, |_, to_one| !to_one);
     pair.two = peer(1, 9);
     pair.run(2, |_, _| true);
     pair.run(20, |_, to_one| !to_one);
-    for beat in &recorded {
+    for heartbeat in &recorded {
         assert_eq!(
-            pair.one.receive(beat, ms(pair.now)),
+            pair.one.receive(heartbeat, ms(pair.now)),
             [],
-            "what was recorded tells of beats of long ago"
+            "recorded heartbeats echo only old ones"
         );
     }
 }
 
 #[test]
-fn nobody_is_lost_before_it_was_looked_for() {
+fn peer_is_not_lost_before_the_startup_wait() {
     let mut one = peer(2, 1);
     for now in (100..5000).step_by(100) {
         one.tick(ms(now));
@@ -308,33 +321,43 @@ fn nobody_is_lost_before_it_was_looked_for() {
 }
 
 #[test]
-fn flapping_is_believed_later_each_time() {
+fn hold_time_doubles_while_the_peer_flaps() {
     let mut damper = Damper::new(ms(1000));
     let mut now = 0;
     let mut holds = Vec::new();
     for _ in 0..8 {
-        damper.lost(ms(now));
-        damper.back(ms(now + 10));
-        holds.push(damper.hold().as_millis());
+        damper.record_loss(ms(now));
+        damper.returned_at(ms(now + 10));
+        holds.push(damper.hold_time().as_millis());
         now += 20;
     }
     assert_eq!(
         holds,
         [1000, 2000, 4000, 8000, 16_000, 32_000, 32_000, 32_000]
     );
-    assert!(!damper.steady(ms(now + 31_000)));
-    assert!(damper.steady(ms(now + 33_000)));
-    assert!(damper.steady(ms(now + 70_000)));
-    assert_eq!(damper.hold(), ms(1000), "quiet times are forgiven");
+    assert!(!damper.is_stable(ms(now + 31_000)));
+    assert!(damper.is_stable(ms(now + 33_000)));
+    assert!(damper.is_stable(ms(now + 70_000)));
+    assert_eq!(
+        damper.hold_time(),
+        ms(1000),
+        "the hold time is reset after a quiet period"
+    );
 }
 
 #[test]
-fn beats_survive_the_wire_and_rubbish_does_not_get_in() {
+fn heartbeats_round_trip_and_malformed_input_is_rejected() {
     let mut two = peer(1, 7);
-    let beat = two.beat(NodeId(2), 1, 5).unwrap();
-    assert_eq!(Beat::decode(&beat.encode()), Ok(beat.clone()));
-    assert!(beat.encode().len() < 200);
-    assert_eq!(Beat::decode(b"\xdf\xff\xff\xff\xff"), Err(Malformed));
-    let wide = Beat { network: 8, ..beat };
-    assert_eq!(Beat::decode(&wide.encode()), Err(Malformed));
+    let heartbeat = two.next_heartbeat(NodeId(2), 1, 5).unwrap();
+    assert_eq!(
+        Heartbeat::decode(&heartbeat.encode()),
+        Ok(heartbeat.clone())
+    );
+    assert!(heartbeat.encode().len() < 200);
+    assert_eq!(Heartbeat::decode(b"\xdf\xff\xff\xff\xff"), Err(Malformed));
+    let wide = Heartbeat {
+        network: 8,
+        ..heartbeat
+    };
+    assert_eq!(Heartbeat::decode(&wide.encode()), Err(Malformed));
 }

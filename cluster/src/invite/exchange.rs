@@ -1,11 +1,15 @@
-//! From a code to a connection whose ends have proved it to each other, by OPAQUE (RFC 9807). Who listens learns nothing that guesses could
-//! be tried on; who takes part without the code has one guess, which the host counts whether he says so or not.
+//! Establishes a mutually authenticated connection from an invitation code, using OPAQUE (RFC
+//! 9807).
 //!
-//! The key that comes of it is used as any key of a cluster is: the handshake and the frames are those of all other connections.
+//! An eavesdropper learns nothing that allows offline guessing. An active attacker gets one guess
+//! per exchange, which the host counts even if the attacker aborts.
+//!
+//! The resulting key is used like any cluster key, with the same handshake and framing as all other
+//! connections.
 
 use super::Code;
-use crate::net::secure::{Secure, SecureError};
-use crate::net::{Timed, limits};
+use crate::net::secure::{SecureConnection, SecureError};
+use crate::net::{DeadlineStream, limits};
 use fsrepl::wire::{Auth, Channel, HandshakeError, Key, KeyRing};
 use opaque_ke::errors::ProtocolError;
 use opaque_ke::ksf::Identity;
@@ -20,12 +24,12 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Instant;
 
-/// The random numbers of everything here, as the exchange asks for them.
-pub struct Random;
+/// Adapts the system's random number generator to the traits that `opaque_ke` requires.
+pub struct SystemRng;
 
-impl CryptoRng for Random {}
+impl CryptoRng for SystemRng {}
 
-impl RngCore for Random {
+impl RngCore for SystemRng {
     fn next_u32(&mut self) -> u32 {
         self.next_u64() as u32
     }
@@ -37,7 +41,8 @@ impl RngCore for Random {
     }
 
     fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        aws_lc_rs::rand::fill(bytes).expect("the system gives random numbers once it has begun to");
+        aws_lc_rs::rand::fill(bytes)
+            .expect("the system's random number generator does not fail once initialised");
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), rand::Error> {
@@ -51,176 +56,196 @@ struct Suite;
 impl CipherSuite for Suite {
     type OprfCs = Ristretto255;
     type KeyExchange = TripleDh<Ristretto255, sha2::Sha512>;
-    /// The code is random, lives for minutes and is nowhere on a disk: making it slow to try would protect nothing.
+    /// The code is random, expires within minutes and is never stored, so key stretching would add
+    /// no protection.
     type Ksf = Identity;
 }
 
-/// What a guest's connection begins with, behind the preface: magic and version.
+/// The magic and version that a guest sends after the connection preface.
 const MAGIC: [u8; 8] = *b"USTYin\0\x01";
-/// Bytes of the three messages of OPAQUE.
-const FIRST: usize = 96;
-const SECOND: usize = 320;
-const THIRD: usize = 64;
-/// The host's first byte.
-const GO_ON: u8 = 0;
-const OVER: u8 = 1;
-/// Both ends mean this exchange.
+/// The sizes in bytes of the three OPAQUE messages.
+const REQUEST_LEN: usize = 96;
+const RESPONSE_LEN: usize = 320;
+const FINALIZATION_LEN: usize = 64;
+/// The values of the status byte with which the host's response starts.
+const STATUS_CONTINUE: u8 = 0;
+const STATUS_CLOSED: u8 = 1;
+/// The context string that binds both sides to this protocol.
 const CONTEXT: &[u8] = b"understudy invitation 1";
 
-/// Why there is no connection.
+/// The reason why the exchange failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
-    /// Of the host: over; of the guest's end: the host says so.
-    #[error("the invitation is over")]
-    Over,
-    /// The code was not proved, after what can be tried against it was told.
+    /// The invitation is closed. The guest learns this from the host's status byte.
+    #[error("the invitation is no longer valid")]
+    Closed,
+    /// The code was not proved after the host had sent its response, so this counts as a guess.
     #[error("the code is wrong")]
-    Wrong,
-    /// Nothing was told before.
-    #[error("it does not speak as an invitation does")]
-    Stranger,
-    /// Broken off.
+    WrongCode,
+    /// The other side sent invalid data. This does not count as a guess.
+    #[error("the remote side does not use the invitation protocol")]
+    UnknownProtocol,
+    /// The connection failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// Behind the code.
+    /// The handshake failed after the code was proved.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    /// The same.
+    /// The secure connection failed after the code was proved.
     #[error(transparent)]
     Secure(#[from] SecureError),
 }
 
-/// What the host keeps of the code: enough to see whether somebody has it.
-pub struct Lock {
+/// The host's OPAQUE registration of the code, with which it verifies guests.
+pub struct CodeVerifier {
     setup: ServerSetup<Suite>,
     record: ServerRegistration<Suite>,
 }
 
-impl Lock {
-    pub fn of(code: &Code) -> Result<Lock, ProtocolError> {
-        let mut random = Random;
+impl CodeVerifier {
+    pub fn new(code: &Code) -> Result<CodeVerifier, ProtocolError> {
+        let mut random = SystemRng;
         let setup = ServerSetup::new(&mut random);
-        let asked = ClientRegistration::<Suite>::start(&mut random, code.bytes())?;
-        let answered = ServerRegistration::start(&setup, asked.message, CONTEXT)?;
+        let client_start = ClientRegistration::<Suite>::start(&mut random, code.bytes())?;
+        let server_start = ServerRegistration::start(&setup, client_start.message, CONTEXT)?;
         let parameters = ClientRegistrationFinishParameters::default();
-        let made = asked
-            .state
-            .finish(&mut random, code.bytes(), answered.message, parameters)?;
-        Ok(Lock {
+        let client_finish = client_start.state.finish(
+            &mut random,
+            code.bytes(),
+            server_start.message,
+            parameters,
+        )?;
+        Ok(CodeVerifier {
             setup,
-            record: ServerRegistration::finish(made.message),
+            record: ServerRegistration::finish(client_finish.message),
         })
     }
 }
 
-/// The host's end. `begin` says whether a guess may be answered; from then on every failure is [`ExchangeError::Wrong`].
-pub fn host(
+/// Runs the host's side of the exchange.
+///
+/// `allow_attempt` decides whether a guess may be answered. Once it has returned true, every
+/// failure is [`ExchangeError::WrongCode`].
+pub fn accept(
     stream: TcpStream,
-    lock: &Lock,
-    begin: impl FnOnce() -> bool,
+    verifier: &CodeVerifier,
+    allow_attempt: impl FnOnce() -> bool,
     hello: &[u8],
     deadline: Instant,
-) -> Result<Secure, ExchangeError> {
-    let mut timed = Timed {
+) -> Result<SecureConnection, ExchangeError> {
+    let mut timed = DeadlineStream {
         stream: &stream,
         deadline,
     };
-    let mut first = [0; MAGIC.len() + FIRST];
-    timed.read_exact(&mut first)?;
-    let request = first
+    let mut request_bytes = [0; MAGIC.len() + REQUEST_LEN];
+    timed.read_exact(&mut request_bytes)?;
+    let request = request_bytes
         .strip_prefix(&MAGIC)
         .and_then(|request| CredentialRequest::deserialize(request).ok());
-    let request = request.ok_or(ExchangeError::Stranger)?;
-    if !begin() {
-        timed.write_all(&[OVER])?;
-        return Err(ExchangeError::Over);
+    let request = request.ok_or(ExchangeError::UnknownProtocol)?;
+    if !allow_attempt() {
+        timed.write_all(&[STATUS_CLOSED])?;
+        return Err(ExchangeError::Closed);
     }
     let parameters = || ServerLoginParameters {
         context: Some(CONTEXT),
         identifiers: Identifiers::default(),
     };
     let prove = || -> Option<Auth> {
-        let answered = ServerLogin::start(
-            &mut Random,
-            &lock.setup,
-            Some(lock.record.clone()),
+        let server_start = ServerLogin::start(
+            &mut SystemRng,
+            &verifier.setup,
+            Some(verifier.record.clone()),
             request,
             CONTEXT,
             parameters(),
         )
         .ok()?;
         timed
-            .write_all(&[&[GO_ON], answered.message.serialize().as_slice()].concat())
+            .write_all(
+                &[
+                    &[STATUS_CONTINUE],
+                    server_start.message.serialize().as_slice(),
+                ]
+                .concat(),
+            )
             .ok()?;
-        let mut third = [0; THIRD];
-        timed.read_exact(&mut third).ok()?;
-        let proof = CredentialFinalization::deserialize(&third).ok()?;
-        Some(auth(
-            &answered.state.finish(proof, parameters()).ok()?.session_key,
+        let mut finalization = [0; FINALIZATION_LEN];
+        timed.read_exact(&mut finalization).ok()?;
+        let proof = CredentialFinalization::deserialize(&finalization).ok()?;
+        Some(derive_auth(
+            &server_start
+                .state
+                .finish(proof, parameters())
+                .ok()?
+                .session_key,
         ))
     };
-    let auth = prove().ok_or(ExchangeError::Wrong)?;
-    let accepted = Secure::accept(stream, &auth, Channel::Control, deadline, |_| {
+    let auth = prove().ok_or(ExchangeError::WrongCode)?;
+    let accepted = SecureConnection::accept(stream, &auth, Channel::Control, deadline, |_| {
         Ok(hello.to_vec())
     });
     accepted
         .map(|(secure, _)| secure)
-        .map_err(|_| ExchangeError::Wrong)
+        .map_err(|_| ExchangeError::WrongCode)
 }
 
-/// The guest's end, with the host's hello.
-pub fn guest(
+/// Runs the guest's side of the exchange. Returns the connection and the host's hello.
+pub fn connect(
     stream: TcpStream,
     code: &Code,
     deadline: Instant,
-) -> Result<(Secure, Vec<u8>), ExchangeError> {
-    let mut timed = Timed {
+) -> Result<(SecureConnection, Vec<u8>), ExchangeError> {
+    let mut timed = DeadlineStream {
         stream: &stream,
         deadline,
     };
-    let mut random = Random;
-    let asked = ClientLogin::<Suite>::start(&mut random, code.bytes())
-        .map_err(|_| ExchangeError::Stranger)?;
-    timed.write_all(&[&MAGIC, asked.message.serialize().as_slice()].concat())?;
-    let mut verdict = [0];
-    timed.read_exact(&mut verdict)?;
-    match verdict {
-        [GO_ON] => {}
-        [OVER] => return Err(ExchangeError::Over),
-        _ => return Err(ExchangeError::Stranger),
+    let mut random = SystemRng;
+    let client_start = ClientLogin::<Suite>::start(&mut random, code.bytes())
+        .map_err(|_| ExchangeError::UnknownProtocol)?;
+    timed.write_all(&[&MAGIC, client_start.message.serialize().as_slice()].concat())?;
+    let mut status = [0];
+    timed.read_exact(&mut status)?;
+    match status {
+        [STATUS_CONTINUE] => {}
+        [STATUS_CLOSED] => return Err(ExchangeError::Closed),
+        _ => return Err(ExchangeError::UnknownProtocol),
     }
-    let mut second = [0; SECOND];
-    timed.read_exact(&mut second)?;
-    let answer = CredentialResponse::deserialize(&second).map_err(|_| ExchangeError::Wrong)?;
+    let mut response_bytes = [0; RESPONSE_LEN];
+    timed.read_exact(&mut response_bytes)?;
+    let response =
+        CredentialResponse::deserialize(&response_bytes).map_err(|_| ExchangeError::WrongCode)?;
     let parameters = ClientLoginFinishParameters::new(Some(CONTEXT), Identifiers::default(), None);
-    let proved = asked
+    let client_finish = client_start
         .state
-        .finish(&mut random, code.bytes(), answer, parameters)
-        .map_err(|_| ExchangeError::Wrong)?;
-    timed.write_all(&proved.message.serialize())?;
-    Ok(Secure::connect(
+        .finish(&mut random, code.bytes(), response, parameters)
+        .map_err(|_| ExchangeError::WrongCode)?;
+    timed.write_all(&client_finish.message.serialize())?;
+    Ok(SecureConnection::connect(
         stream,
-        &auth(&proved.session_key),
+        &derive_auth(&client_finish.session_key),
         Channel::Control,
         &[],
         deadline,
     )?)
 }
 
-/// A key for one connection.
-fn auth(session: &[u8]) -> Auth {
+/// Derives the key of this connection from the OPAQUE session key.
+fn derive_auth(session: &[u8]) -> Auth {
     let secret = blake3::derive_key("understudy invitation 1: secret", session);
-    let named = blake3::derive_key("understudy invitation 1: id", session);
-    let id = *named.first_chunk().expect("32 bytes begin with 16");
-    Auth::Keys(KeyRing::new(vec![Key::new(id, secret)]).expect("one key is a ring"))
+    let id_material = blake3::derive_key("understudy invitation 1: id", session);
+    let id = *id_material
+        .first_chunk()
+        .expect("a 32-byte hash has a 16-byte prefix");
+    Auth::Keys(KeyRing::new(vec![Key::new(id, secret)]).expect("a single key is a valid key ring"))
 }
 
-/// One message of either end behind the exchange.
+/// Receives and decodes one message after the exchange.
 pub fn receive<T: serde::de::DeserializeOwned>(
-    secure: &mut Secure,
+    secure: &mut SecureConnection,
     deadline: Instant,
 ) -> Result<T, ExchangeError> {
     let message = secure.recv(deadline)?;
-    debug_assert!(message.bytes.len() <= limits::MESSAGE);
-    rmp_serde::from_slice(&message.bytes).map_err(|_| ExchangeError::Stranger)
+    debug_assert!(message.bytes.len() <= limits::MAX_MESSAGE_BYTES);
+    rmp_serde::from_slice(&message.bytes).map_err(|_| ExchangeError::UnknownProtocol)
 }

@@ -1,10 +1,14 @@
-//! Who joins: proves the code, says who it is, and writes what it is given.
+//! The joining machine: it proves the code, identifies itself, and installs the configuration that
+//! it receives.
 
 use super::exchange::{self, ExchangeError};
-use super::{Code, DOOR, InvitedAs, Inviting, JoinAnswer, JoinRequest, Welcome, encode, host};
+use super::{
+    Code, INVITATION_ENDPOINT, InviteHello, InvitedAs, JoinRequest, JoinResponse, Welcome, encode,
+    host,
+};
 use crate::config::load::CLUSTER_FILE;
 use crate::config::push;
-use crate::net::secure::{MessageKind, Secure};
+use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{connect_replication, limits};
 use fsrepl::report::{Failure, FailureKind};
 use fsrepl::wire::KeyRing;
@@ -15,30 +19,31 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Keys of a witness, below the configuration.
-pub const WITNESS: &str = "witness";
+/// The subdirectory of the configuration directory that holds a witness's keys.
+pub const WITNESS_KEYS_DIR: &str = "witness";
 
-/// How often an invitation that does not answer is asked, and how long is waited in between.
-const KNOCKS: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(250);
+/// The number of connection attempts when the host does not respond, and the delay between them.
+const CONNECT_ATTEMPTS: u32 = 4;
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug)]
 pub struct JoinOptions {
-    /// Where `understudy invite` was said.
+    /// The address of the node on which `understudy invite` is running.
     pub to: SocketAddr,
-    /// What it printed.
+    /// The code that `understudy invite` printed.
     pub code: Code,
-    /// The name of this node; none: that of the machine.
+    /// The name of this node. The default is the host name.
     pub name: Option<String>,
-    /// Its addresses, in the order of networks; none: those from which the inviting node is reached.
+    /// This node's addresses, in network order. If empty, the source addresses of the routes to the
+    /// inviting node are used.
     pub addresses: Vec<IpAddr>,
-    /// Where the configuration goes.
+    /// The configuration directory to write.
     pub config: PathBuf,
-    /// What is there may give way.
+    /// Whether an existing configuration may be replaced.
     pub replace: bool,
 }
 
-/// What this machine is now.
+/// The role that this machine has after joining.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Joined {
     Node {
@@ -47,147 +52,166 @@ pub enum Joined {
     },
     Witness {
         cluster: String,
-        /// Where it has to listen.
+        /// The address on which the witness must listen.
         listen: SocketAddr,
-        /// The directory with its keys.
+        /// The directory that holds the witness's keys.
         keys: PathBuf,
     },
 }
 
-fn cannot(kind: FailureKind, why: impl std::fmt::Display, cure: impl Into<String>) -> Failure {
-    Failure::new(kind, "cannot join", why.to_string(), cure)
+fn join_error(
+    kind: FailureKind,
+    reason: impl std::fmt::Display,
+    hint: impl Into<String>,
+) -> Failure {
+    Failure::new(kind, "cannot join", reason.to_string(), hint)
 }
 
-/// Joins. Nothing is written before everything has arrived and was found sound.
+/// Joins a cluster. Nothing is written until everything has been received and validated.
 ///
 /// # Errors
-/// The host is not reached or refuses, the code is wrong, this machine belongs to a cluster already, or cannot write what it is given.
+/// Fails if the host is unreachable or refuses, the code is wrong, this machine already belongs to
+/// a cluster, or the files cannot be written.
 pub fn join(options: &JoinOptions) -> Result<Joined, Failure> {
-    let (mut secure, hello) = knock(options.to, &options.code)?;
-    let odd = |why: String| {
-        cannot(
+    let (mut secure, hello) = connect_and_prove(options.to, &options.code)?;
+    let version_error = |cause: String| {
+        join_error(
             FailureKind::Failed,
-            why,
+            cause,
             "use the same version of understudy on both machines",
         )
     };
-    let host: Inviting = rmp_serde::from_slice(&hello).map_err(|why| odd(why.to_string()))?;
-    must_be_free(options, &host)?;
-    let arrival = JoinRequest {
+    let host: InviteHello =
+        rmp_serde::from_slice(&hello).map_err(|cause| version_error(cause.to_string()))?;
+    check_destination(options, &host)?;
+    let request = JoinRequest {
         name: options.name.clone(),
         host: super::host_name(),
         addresses: if options.addresses.is_empty() {
-            own_addresses(&host.networks)?
+            detect_addresses(&host.networks)?
         } else {
             options.addresses.clone()
         },
     };
-    let deadline = Instant::now() + limits::ARRIVAL;
-    let broken = |why: ExchangeError| {
-        cannot(
+    let deadline = Instant::now() + limits::JOIN_TIMEOUT;
+    let exchange_error = |cause: ExchangeError| {
+        join_error(
             FailureKind::Failed,
-            format!("{why}; nothing was written here"),
-            "ask for another invitation",
+            format!("{cause}; nothing was written on this machine"),
+            "create a new invitation",
         )
     };
     secure
-        .send(MessageKind::Request, 0, &encode(&arrival), deadline)
-        .map_err(|why| broken(why.into()))?;
-    let welcome = match exchange::receive(&mut secure, deadline).map_err(broken)? {
-        JoinAnswer::Welcome(welcome) => welcome,
-        JoinAnswer::Refused { why, cure } => {
-            return Err(cannot(
+        .send(MessageKind::Request, 0, &encode(&request), deadline)
+        .map_err(|cause| exchange_error(cause.into()))?;
+    let welcome = match exchange::receive(&mut secure, deadline).map_err(exchange_error)? {
+        JoinResponse::Welcome(welcome) => welcome,
+        JoinResponse::Refused {
+            reason: cause,
+            hint,
+        } => {
+            return Err(join_error(
                 FailureKind::Refused,
-                format!("{}: {why}", host.node),
-                format!("{cure}; the code is still good"),
+                format!("{}: {cause}", host.node),
+                format!("{hint}; the code is still valid"),
             ));
         }
     };
-    let joined = take(options, &host, &arrival, welcome)?;
-    // The inviting node only wants to hear that it is done.
-    let _ = secure.send(MessageKind::Request, 1, &[], Instant::now() + limits::PROOF);
+    let joined = install(options, &host, &request, welcome)?;
+    // Confirm completion to the inviting node. The join has succeeded even if this fails.
+    let _ = secure.send(
+        MessageKind::Request,
+        1,
+        &[],
+        Instant::now() + limits::PROOF_TIMEOUT,
+    );
     Ok(joined)
 }
 
-/// Proves the code. Where nobody answers it is tried again: others may be knocking, and that costs no guess.
-fn knock(at: SocketAddr, code: &Code) -> Result<(Secure, Vec<u8>), Failure> {
-    let mut tries = 1..KNOCKS;
+/// Connects and proves the code.
+///
+/// A connection that is closed without a response is retried, because other clients may have
+/// evicted it. Such an attempt does not count as a guess.
+fn connect_and_prove(at: SocketAddr, code: &Code) -> Result<(SecureConnection, Vec<u8>), Failure> {
+    let mut tries = 1..CONNECT_ATTEMPTS;
     loop {
-        let stream = connect_replication(&[at], DOOR).map_err(|why| {
-            let cure = format!(
-                "say `understudy invite` on {}, and see that its port {} is open for this machine",
+        let stream = connect_replication(&[at], INVITATION_ENDPOINT).map_err(|err| {
+            let hint = format!(
+                "run `understudy invite` on {}, and make sure that its port {} is reachable from this machine",
                 at.ip(),
                 at.port()
             );
-            cannot(FailureKind::Unreachable, why, cure)
+            join_error(FailureKind::Unreachable, err, hint)
         })?;
-        match exchange::guest(stream, code, Instant::now() + limits::PROOF) {
-            Err(why) if is_nobody(&why) && tries.next().is_some() => std::thread::sleep(PAUSE),
-            outcome => return outcome.map_err(|why| explain(&why, at)),
+        match exchange::connect(stream, code, Instant::now() + limits::PROOF_TIMEOUT) {
+            Err(err) if is_closed_without_response(&err) && tries.next().is_some() => {
+                std::thread::sleep(RETRY_DELAY)
+            }
+            outcome => return outcome.map_err(|err| explain_exchange_error(&err, at)),
         }
     }
 }
 
-/// Closed without a word.
-fn is_nobody(why: &ExchangeError) -> bool {
+/// Returns true if the host closed the connection without a response.
+fn is_closed_without_response(err: &ExchangeError) -> bool {
     use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    matches!(why, ExchangeError::Io(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe))
+    matches!(err, ExchangeError::Io(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe))
 }
 
-fn explain(why: &ExchangeError, at: SocketAddr) -> Failure {
-    let again = format!("say `understudy invite` on {} for another code", at.ip());
-    match why {
-        ExchangeError::Wrong => cannot(
+fn explain_exchange_error(err: &ExchangeError, at: SocketAddr) -> Failure {
+    let retry_hint = format!("run `understudy invite` on {} for a new code", at.ip());
+    match err {
+        ExchangeError::WrongCode => join_error(
             FailureKind::Refused,
-            "the code is wrong, or somebody stands between the two machines",
-            "look at the code again; after a few wrong ones the invitation ends",
+            "the code is wrong, or the connection is being intercepted",
+            "check the code; the invitation is closed after a few wrong attempts",
         ),
-        ExchangeError::Over => cannot(FailureKind::Refused, why, again),
-        _ if is_nobody(why) => cannot(
+        ExchangeError::Closed => join_error(FailureKind::Refused, err, retry_hint),
+        _ if is_closed_without_response(err) => join_error(
             FailureKind::Refused,
             format!(
-                "nobody invites at {at}: the invitation is over, or was made on another machine"
+                "no invitation is open at {at}: it has ended, or was created on another machine"
             ),
-            again,
+            retry_hint,
         ),
-        _ => cannot(FailureKind::Failed, why, again),
+        _ => join_error(FailureKind::Failed, err, retry_hint),
     }
 }
 
-/// Before anything is asked for that could not be put down.
-fn must_be_free(options: &JoinOptions, host: &Inviting) -> Result<(), Failure> {
-    let place = match host.role {
+/// Checks that the destination is free, before requesting files that could not be installed.
+fn check_destination(options: &JoinOptions, host: &InviteHello) -> Result<(), Failure> {
+    let path = match host.role {
         InvitedAs::Node => options.config.join(CLUSTER_FILE),
         InvitedAs::Witness => options
             .config
-            .join(WITNESS)
+            .join(WITNESS_KEYS_DIR)
             .join(format!("{}.key", host.cluster)),
     };
-    if options.replace || !place.exists() {
+    if options.replace || !path.exists() {
         return Ok(());
     }
-    let why = format!(
-        "{} is there already; nothing was changed, and the code is still good",
-        place.display()
+    let reason = format!(
+        "{} already exists; nothing was changed, and the code is still valid",
+        path.display()
     );
-    Err(cannot(
+    Err(join_error(
         FailureKind::Refused,
-        why,
-        "if it may give way: say the same with --replace; what was there is kept beside it",
+        reason,
+        "to replace it, repeat the command with --replace; the old files are kept as a backup",
     ))
 }
 
-/// From where the inviting node is reached, on each of its networks.
-fn own_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
+/// Returns the local source address for each of the inviting node's networks.
+fn detect_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
     let found: io::Result<Vec<IpAddr>> = networks
         .iter()
         .map(|to| super::address_towards(*to))
         .collect();
-    let found = found.map_err(|why| {
-        cannot(
+    let found = found.map_err(|cause| {
+        join_error(
             FailureKind::Failed,
-            format!("no way to a network of the cluster ({why})"),
-            "name this machine's addresses with --address",
+            format!("no route to a network of the cluster ({cause})"),
+            "specify this machine's addresses with --address",
         )
     })?;
     match found
@@ -196,49 +220,50 @@ fn own_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
         .find(|(at, address)| found[..*at].contains(address))
     {
         Some((at, _)) => {
-            let why = format!(
-                "this machine has no address of its own on network {} of the cluster ({})",
+            let cause = format!(
+                "this machine has no separate address on network {} of the cluster ({})",
                 at + 1,
                 networks[at]
             );
-            Err(cannot(
+            Err(join_error(
                 FailureKind::Refused,
-                why,
-                "give it one, or name its addresses with --address",
+                cause,
+                "configure one, or specify the addresses with --address",
             ))
         }
         None => Ok(found),
     }
 }
 
-fn take(
+fn install(
     options: &JoinOptions,
-    host: &Inviting,
-    arrival: &JoinRequest,
+    host: &InviteHello,
+    request: &JoinRequest,
     welcome: Welcome,
 ) -> Result<Joined, Failure> {
-    let failed = |why: String| {
-        cannot(
+    let failed = |cause: String| {
+        join_error(
             FailureKind::Failed,
-            format!("{why}; what was here before is unchanged"),
+            format!("{cause}; the existing configuration is unchanged"),
             format!(
-                "correct that, then ask {} for another invitation",
+                "correct the problem, then create a new invitation on {}",
                 host.node
             ),
         )
     };
     match host.role {
         InvitedAs::Node => {
-            let bare = !options.config.join(CLUSTER_FILE).exists();
+            let was_empty = !options.config.join(CLUSTER_FILE).exists();
             DirBuilder::new()
                 .mode(0o755)
                 .recursive(true)
                 .create(&options.config)
-                .map_err(|why| failed(why.to_string()))?;
-            push::unpack_with(&options.config, &welcome.files, &welcome.keys)
-                .map_err(|why| failed(why.to_string()))?;
-            if bare {
-                // Where there was nothing, nothing is kept. It stays if it is not empty.
+                .map_err(|cause| failed(cause.to_string()))?;
+            push::unpack_with_keys(&options.config, &welcome.files, &welcome.keys)
+                .map_err(|cause| failed(cause.to_string()))?;
+            if was_empty {
+                // There was no previous configuration, so remove the backup directory if it is
+                // empty.
                 let _ = options.config.file_name().map(|name| {
                     fs::remove_dir(
                         options
@@ -253,16 +278,16 @@ fn take(
             })
         }
         InvitedAs::Witness => {
-            let keys = options.config.join(WITNESS);
+            let keys = options.config.join(WITNESS_KEYS_DIR);
             for key in &welcome.keys {
-                keep_key(&keys, &host.cluster, &key.bytes)
-                    .map_err(|why| failed(why.to_string()))?;
+                install_witness_key(&keys, &host.cluster, &key.bytes)
+                    .map_err(|cause| failed(cause.to_string()))?;
             }
-            let address = arrival
+            let address = request
                 .addresses
                 .first()
                 .copied()
-                .ok_or_else(|| failed("it has no address".into()))?;
+                .ok_or_else(|| failed("this machine has no address".into()))?;
             Ok(Joined::Witness {
                 cluster: host.cluster.clone(),
                 listen: SocketAddr::new(address, host::WITNESS_PORT),
@@ -272,25 +297,25 @@ fn take(
     }
 }
 
-/// Under its name only when it is whole and sound.
-fn keep_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<()> {
+/// Installs a witness key. The file gets its final name only once it is complete and valid.
+fn install_witness_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<()> {
     if !crate::config::is_name(cluster) {
         return Err(io::Error::new(
             ErrorKind::InvalidData,
-            "the cluster's name is none",
+            "the cluster name is invalid",
         ));
     }
     DirBuilder::new().mode(0o700).recursive(true).create(keys)?;
     let next = keys.join(format!(".{cluster}.next"));
     crate::durable::replace(&next, bytes)?;
-    if let Err(why) = KeyRing::load(&next) {
+    if let Err(err) = KeyRing::load(&next) {
         let _ = fs::remove_file(&next);
-        return Err(io::Error::new(ErrorKind::InvalidData, why.to_string()));
+        return Err(io::Error::new(ErrorKind::InvalidData, err.to_string()));
     }
-    let place = keys.join(format!("{cluster}.key"));
-    if place.exists() {
-        // Hidden: the witness would take it for another cluster's.
-        fs::rename(&place, keys.join(format!(".{cluster}.key.previous")))?;
+    let path = keys.join(format!("{cluster}.key"));
+    if path.exists() {
+        // Hide the backup, or the witness would load it as another cluster's key.
+        fs::rename(&path, keys.join(format!(".{cluster}.key.previous")))?;
     }
-    fs::rename(&next, &place)
+    fs::rename(&next, &path)
 }

@@ -1,18 +1,22 @@
-//! Who invites: a process of its own, for as long as the invitation is open. It alone knows the code. The daemon hands it the
-//! connections of guests and has no other part in this; while no daemon runs, their port is this process'. What the cluster's configuration
-//! makes of a guest who has proved the code is decided here too.
+//! The inviting side, which runs as a separate process while the invitation is open.
+//!
+//! Only this process knows the code. The daemon merely hands over the guests' connections. If no
+//! daemon is running, this process listens on the daemon's port itself. It also adds a guest that
+//! has proved the code to the cluster's configuration.
 
-use super::exchange::{self, ExchangeError, Lock};
-use super::{Code, DOOR, InvitedAs, Inviting, JoinAnswer, JoinRequest, Welcome, encode};
+use super::exchange::{self, CodeVerifier, ExchangeError};
+use super::{
+    Code, INVITATION_ENDPOINT, InviteHello, InvitedAs, JoinRequest, JoinResponse, Welcome, encode,
+};
 use crate::NodeId;
 use crate::config::load::CLUSTER_FILE;
 use crate::config::push::{self, FileImage, PushError};
 use crate::config::{self, Cluster, NodeConfig, Problem, Quorum};
-use crate::net::secure::{MessageKind, Secure};
-use crate::net::{Identity, Keys, Message, Serials, Server, limits};
+use crate::net::secure::{MessageKind, SecureConnection};
+use crate::net::{Message, NodeIdentity, Serials, Server, SharedKeys, limits};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use fsrepl::node::handed;
-use fsrepl::places::PortSlots;
+use fsrepl::connection_limiter::PortSlots;
+use fsrepl::node::handoff;
 use fsrepl::report::{Failure, FailureKind};
 use fsrepl::wire::KeyRing;
 use parking_lot::Mutex;
@@ -22,84 +26,87 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// News that wait for whoever reads them.
-const NEWS: usize = 64;
+/// The capacity of the event queue.
+const EVENT_QUEUE_LEN: usize = 64;
 
-/// What happens to an invitation.
+/// An event of an open invitation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum InvitationNews {
-    /// Somebody took part without the code. So many more end the invitation; 0: it has ended.
-    Guessed {
-        /// Who.
+pub enum InvitationEvent {
+    /// A client tried a wrong code.
+    WrongCode {
+        /// The client's address.
         from: IpAddr,
-        /// How many more.
-        left: u32,
+        /// The number of further wrong codes that close the invitation, or 0 if it is now closed.
+        remaining: u32,
     },
-    /// Somebody has the code and cannot be taken in as things are. He may come again.
+    /// A client proved the code but cannot be admitted at present. It may try again.
     Refused {
-        /// Who.
+        /// The client's address.
         from: IpAddr,
-        why: String,
+        reason: String,
     },
-    /// Somebody was given everything, and was gone before he had written it.
-    Lost(Newcomer),
+    /// A guest was sent the configuration but disconnected before confirming that it was written.
+    Lost(JoinedMachine),
     /// A machine has joined.
-    Joined(Newcomer),
+    Joined(JoinedMachine),
 }
 
-impl InvitationNews {
-    /// Of somebody who did not get in: a stable word, who, and a sentence.
-    pub fn trouble(&self) -> Option<(&'static str, IpAddr, String)> {
+impl InvitationEvent {
+    /// For a failed attempt, returns a stable reason code, the client's address and a message.
+    pub fn failed_attempt(&self) -> Option<(&'static str, IpAddr, String)> {
         match self {
-            InvitationNews::Guessed { from, left } => Some((
+            InvitationEvent::WrongCode { from, remaining } => Some((
                 "wrong_code",
                 *from,
-                format!("a wrong code came from {from}; {left} more end the invitation"),
+                format!("wrong code from {from}; the invitation closes after {remaining} more"),
             )),
-            InvitationNews::Refused { from, why } => Some((
+            InvitationEvent::Refused { from, reason } => Some((
                 "refused",
                 *from,
-                format!("{from} has the code and could not join: {why}"),
+                format!("{from} proved the code but could not join: {reason}"),
             )),
-            InvitationNews::Joined(_) | InvitationNews::Lost(_) => None,
+            InvitationEvent::Joined(_) | InvitationEvent::Lost(_) => None,
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Newcomer {
-    /// The node's name; a witness': its address.
+pub struct JoinedMachine {
+    /// The node's name, or a description with the address for a witness.
     pub name: String,
     pub addresses: Vec<IpAddr>,
 }
 
-/// How much of an invitation is left. What is answered to a guest is a guess of his until he has proved the code: he need not say that he
-/// was wrong.
+/// Tracks the remaining attempts of an invitation.
+///
+/// Every exchange that the host responds to counts as a guess until the code is proved, because an
+/// attacker need not report a failure.
 #[derive(Debug)]
-struct Left {
+struct Attempts {
     guesses: u32,
-    open: u32,
-    /// Who has proved the code and is being taken in.
+    in_progress: u32,
+    /// The number of guests that have proved the code and are being admitted.
     guests: u32,
     used: bool,
 }
 
-impl Left {
-    /// Whether somebody may be answered.
-    fn begin(&mut self) -> bool {
-        let may = !self.used && self.guesses > 0;
-        if may {
+impl Attempts {
+    /// Reserves a guess. Returns false if the invitation is used or no guesses remain.
+    fn try_begin(&mut self) -> bool {
+        let allowed = !self.used && self.guesses > 0;
+        if allowed {
             self.guesses -= 1;
-            self.open += 1;
+            self.in_progress += 1;
         }
-        may
+        allowed
     }
 
-    /// What came of it; how many guesses there are now, those included that others are at.
-    fn end(&mut self, proved: bool) -> u32 {
-        self.open -= 1;
+    /// Finishes an attempt, refunding the guess if the code was proved. Returns the remaining
+    /// guesses, including those in progress.
+    fn finish(&mut self, proved: bool) -> u32 {
+        self.in_progress -= 1;
         self.guesses += u32::from(proved);
-        self.guesses + self.open
+        self.guesses + self.in_progress
     }
 }
 
@@ -108,51 +115,60 @@ struct JoinHandler {
     me: NodeId,
     role: InvitedAs,
     hello: Vec<u8>,
-    lock: Lock,
-    left: Mutex<Left>,
-    /// One guest after the other: the second one finds the invitation used.
-    taking: Mutex<()>,
-    places: Arc<PortSlots>,
-    news: Sender<InvitationNews>,
+    verifier: CodeVerifier,
+    attempts: Mutex<Attempts>,
+    /// Serialises admissions, so that a second guest finds the invitation used.
+    admission_lock: Mutex<()>,
+    slots: Arc<PortSlots>,
+    events: Sender<InvitationEvent>,
     closed: AtomicBool,
 }
 
-/// An open invitation, until it is dropped.
+/// An open invitation. Dropping it closes the invitation.
 pub struct Host {
     code: Code,
     address: SocketAddr,
-    desk: Arc<JoinHandler>,
-    door: handed::Receiver,
-    news: Receiver<InvitationNews>,
+    handler: Arc<JoinHandler>,
+    receiver: handoff::Receiver,
+    events: Receiver<InvitationEvent>,
     _server: Option<Server>,
 }
 
-fn cannot(why: impl std::fmt::Display, cure: &str) -> Failure {
-    Failure::new(FailureKind::Failed, "cannot invite", why.to_string(), cure)
+fn invite_error(reason: impl std::fmt::Display, hint: &str) -> Failure {
+    Failure::new(
+        FailureKind::Failed,
+        "cannot invite",
+        reason.to_string(),
+        hint,
+    )
 }
 
-/// The node that this machine is; `name`: what its daemon says.
-fn own<'a>(cluster: &'a Cluster, name: Option<&str>) -> Result<&'a NodeConfig, Failure> {
-    let here = || match config::check::nodes_here(cluster).as_slice() {
+/// Returns the local node. `name` is the name that its daemon reports, if one is running.
+fn local_node<'a>(cluster: &'a Cluster, name: Option<&str>) -> Result<&'a NodeConfig, Failure> {
+    let detect = || match config::check::local_nodes(cluster).as_slice() {
         [one] => Some(*one),
         _ => None,
     };
-    name.map_or_else(here, |name| cluster.node(name))
+    name.map_or_else(detect, |name| cluster.node(name))
         .ok_or_else(|| {
-            let why = "no node of cluster.toml, or several, have their addresses on this machine";
-            cannot(
-                why,
-                "correct the addresses there, or start the daemon with --node first",
+            let reason =
+                "the addresses on this machine do not match exactly one node in cluster.toml";
+            invite_error(
+                reason,
+                "correct the addresses in that file, or start the daemon with --node first",
             )
         })
 }
 
 impl Host {
-    /// Opens one to the cluster whose configuration is in `config`. `node`: which of its nodes this is, where that is known. `daemon`: it runs,
-    /// and answers on the port.
+    /// Opens an invitation to the cluster whose configuration is in `config`.
+    ///
+    /// `node` names the local node, if known. `daemon` is true if the daemon is running and owns
+    /// the control port.
     ///
     /// # Errors
-    /// The configuration or its keys cannot be read, this machine is none of its nodes, or no connections can be taken.
+    /// Fails if the configuration or its keys cannot be read, if this machine is not a node of the
+    /// cluster, or if connections cannot be accepted.
     pub fn open(
         config: &Path,
         run: &Path,
@@ -161,88 +177,92 @@ impl Host {
         daemon: bool,
     ) -> Result<Host, Failure> {
         let cluster = config::load_cluster(config).map_err(|problems| {
-            let cure = "make a cluster with `understudy init`, or correct its file";
+            let hint = "create a cluster with `understudy init`, or correct its file";
             Failure::new(
                 FailureKind::Usage,
                 "cannot invite",
-                Problem::first(&problems),
-                cure,
+                Problem::summarize(&problems),
+                hint,
             )
         })?;
-        let me = own(&cluster, node)?;
-        // Before anybody types a code: what could not be given to him.
-        keys(config, &cluster).map_err(|why| cannot(why, "see `understudy config check`"))?;
-        let code = Code::draw();
-        let lock = Lock::of(&code)
-            .map_err(|why| cannot(why, "see that the machine gives random numbers"))?;
+        let me = local_node(&cluster, node)?;
+        // Fail before showing a code if the keys could not be sent to a guest.
+        shared_keys(config, &cluster)
+            .map_err(|err| invite_error(err, "run `understudy config check`"))?;
+        let code = Code::generate();
+        let verifier = CodeVerifier::new(&code)
+            .map_err(|err| invite_error(err, "check the system's random number generator"))?;
         let networks: Vec<IpAddr> = me
             .networks
             .iter()
             .map(|network| network.advertise)
             .collect();
         let address = SocketAddr::new(networks[0], cluster.ports.control);
-        let hello = encode(&Inviting {
+        let hello = encode(&InviteHello {
             cluster: cluster.name.clone(),
             node: me.name.clone(),
             role,
             networks,
         });
-        std::fs::create_dir_all(run).map_err(|why| cannot(why, "name another --run"))?;
-        let door = handed::Receiver::bind(run, DOOR)
-            .map_err(|why| cannot(why, "see that the run directory can be written"))?;
-        let (sender, news) = bounded(NEWS);
-        let desk = Arc::new(JoinHandler {
+        std::fs::create_dir_all(run)
+            .map_err(|err| invite_error(err, "specify another directory with --run"))?;
+        let receiver = handoff::Receiver::bind(run, INVITATION_ENDPOINT)
+            .map_err(|err| invite_error(err, "make sure that the run directory is writable"))?;
+        let (sender, events) = bounded(EVENT_QUEUE_LEN);
+        let handler = Arc::new(JoinHandler {
             config: config.to_owned(),
             me: me.id,
             role,
             hello,
-            lock,
-            left: Mutex::new(Left {
-                guesses: limits::GUESSES,
-                open: 0,
+            verifier,
+            attempts: Mutex::new(Attempts {
+                guesses: limits::MAX_GUESSES,
+                in_progress: 0,
                 guests: 0,
                 used: false,
             }),
-            taking: Mutex::default(),
-            places: PortSlots::new(limits::GUESTS, limits::GUESTS_EACH),
-            news: sender,
+            admission_lock: Mutex::default(),
+            slots: PortSlots::new(limits::MAX_GUESTS, limits::MAX_GUESTS_PER_SOURCE),
+            events: sender,
             closed: AtomicBool::new(false),
         });
         let server = if daemon {
             None
         } else {
-            Some(serve(&cluster, me, run)?)
+            Some(listen_without_daemon(&cluster, me, run)?)
         };
-        let (answering, taking) = (
-            desk.clone(),
-            door.try_clone().map_err(|why| cannot(why, "try again"))?,
+        let (worker, acceptor) = (
+            handler.clone(),
+            receiver
+                .try_clone()
+                .map_err(|err| invite_error(err, "try again"))?,
         );
         let thread = std::thread::Builder::new().name("invitation".into());
         thread
-            .spawn(move || answering.open(&taking))
-            .map_err(|why| cannot(why, "try again"))?;
+            .spawn(move || worker.open(&acceptor))
+            .map_err(|err| invite_error(err, "try again"))?;
         Ok(Host {
             code,
             address,
-            desk,
-            door,
-            news,
+            handler,
+            receiver,
+            events,
             _server: server,
         })
     }
 
-    /// What the guest has to know.
+    /// Returns the code that the guest must enter.
     pub fn code(&self) -> &Code {
         &self.code
     }
 
-    /// Where he finds this node.
+    /// Returns the address to which the guest must connect.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The same as he has to write it.
-    pub fn address_in_words(&self) -> String {
+    /// Formats that address as the operator should type it, omitting the default port.
+    pub fn display_address(&self) -> String {
         if self.address.port() == config::Ports::default().control {
             self.address.ip().to_string()
         } else {
@@ -250,67 +270,68 @@ impl Host {
         }
     }
 
-    /// Waits for the guest. `tell` hears what else happens.
+    /// Waits at most `timeout` for a guest to join. `on_event` is called for every event.
     ///
     /// # Errors
-    /// `TimedOut` when nobody came, `Refused` after too many wrong codes, `Failed` when no connections can be taken any more.
+    /// Returns `TimedOut` if no guest joined, `Refused` after too many wrong codes, and `Failed` if
+    /// a guest was lost or connections can no longer be accepted.
     pub fn wait(
         &self,
-        patience: Duration,
-        mut tell: impl FnMut(&InvitationNews),
-    ) -> Result<Newcomer, Failure> {
-        let until = Instant::now() + patience.min(limits::INVITATION);
-        let ended = |kind, why: String| {
+        timeout: Duration,
+        mut on_event: impl FnMut(&InvitationEvent),
+    ) -> Result<JoinedMachine, Failure> {
+        let deadline = Instant::now() + timeout.min(limits::INVITATION_LIFETIME);
+        let ended = |kind, reason: String| {
             Failure::new(
                 kind,
-                "nobody has joined",
-                why,
-                "say `understudy invite` again for another code",
+                "no machine has joined",
+                reason,
+                "run `understudy invite` again for a new code",
             )
         };
         loop {
-            let news = match self
-                .news
-                .recv_timeout(until.saturating_duration_since(Instant::now()))
+            let event = match self
+                .events
+                .recv_timeout(deadline.saturating_duration_since(Instant::now()))
             {
-                Ok(news) => news,
+                Ok(event) => event,
                 Err(RecvTimeoutError::Timeout) => {
                     return Err(ended(
                         FailureKind::TimedOut,
-                        "the time of the invitation is over".into(),
+                        "the invitation has expired".into(),
                     ));
                 }
                 Err(RecvTimeoutError::Disconnected) => {
                     return Err(ended(
                         FailureKind::Failed,
-                        "no connections can be taken".into(),
+                        "connections can no longer be accepted".into(),
                     ));
                 }
             };
-            tell(&news);
-            match news {
-                InvitationNews::Joined(joined) => return Ok(joined),
-                InvitationNews::Guessed { from, left: 0 } => {
-                    let why = format!(
-                        "{} wrong codes came, the last one from {from}; nothing was given to anybody",
-                        limits::GUESSES
+            on_event(&event);
+            match event {
+                InvitationEvent::Joined(machine) => return Ok(machine),
+                InvitationEvent::WrongCode { from, remaining: 0 } => {
+                    let reason = format!(
+                        "received {} wrong codes, the last from {from}; nothing was disclosed",
+                        limits::MAX_GUESSES
                     );
-                    return Err(ended(FailureKind::Refused, why));
+                    return Err(ended(FailureKind::Refused, reason));
                 }
-                InvitationNews::Lost(joined) => {
-                    let why = format!(
-                        "{} was given everything, and was gone before it said that it has it on its disk",
-                        joined.name
+                InvitationEvent::Lost(machine) => {
+                    let reason = format!(
+                        "{} was sent the configuration but disconnected before confirming that it was written",
+                        machine.name
                     );
-                    let cure = "look at that machine; then invite it once more";
+                    let hint = "check that machine, then invite it again";
                     return Err(Failure::new(
                         FailureKind::Failed,
-                        "the invitation is used",
-                        why,
-                        cure,
+                        "the invitation has been used",
+                        reason,
+                        hint,
                     ));
                 }
-                InvitationNews::Guessed { .. } | InvitationNews::Refused { .. } => {}
+                InvitationEvent::WrongCode { .. } | InvitationEvent::Refused { .. } => {}
             }
         }
     }
@@ -318,302 +339,324 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.desk.closed.store(true, SeqCst);
-        self.desk.left.lock().used = true;
-        self.door.close();
+        self.handler.closed.store(true, SeqCst);
+        self.handler.attempts.lock().used = true;
+        self.receiver.close();
     }
 }
 
-/// The port of the daemon that does not run: guests are handed over as it would do it, others are told.
-fn serve(cluster: &Cluster, me: &NodeConfig, run: &Path) -> Result<Server, Failure> {
-    let keys = Keys::new(crate::engine::ring(&cluster.key_file)?);
+/// Listens on the control port in place of the daemon. Guests are handed over as the daemon would
+/// do, and other clients get an error.
+fn listen_without_daemon(
+    cluster: &Cluster,
+    me: &NodeConfig,
+    run: &Path,
+) -> Result<Server, Failure> {
+    let keys = SharedKeys::new(crate::engine::load_key_ring(&cluster.key_file)?);
     let run = run.to_owned();
     let replication = Arc::new(move |module: &str, stream: TcpStream| {
-        if module == DOOR {
-            // Closed otherwise: there is no room for more.
-            let _ = handed::hand(&run, DOOR, &stream);
+        if module == INVITATION_ENDPOINT {
+            // If the handover queue is full, the connection is closed.
+            let _ = handoff::send_connection(&run, INVITATION_ENDPOINT, &stream);
         }
     });
-    let away = Message::Error {
+    let no_daemon = Message::Error {
         code: "no_daemon".into(),
-        reason: "no daemon runs on this node yet, only an invitation".into(),
+        reason: "the daemon is not running on this node yet; only an invitation is open".into(),
     };
-    let handler = Arc::new(move |_: &_, _| away.encode());
-    let identity = Identity::node(&cluster.name, me.id, &me.name).serial(me.serial);
+    let handler = Arc::new(move |_: &_, _| no_daemon.encode());
+    let identity = NodeIdentity::node(&cluster.name, me.id, &me.name).with_serial(me.serial);
     Server::start(
-        &me.binds(cluster.ports.control),
+        &me.bind_addresses(cluster.ports.control),
         &[],
         identity,
         (keys, Serials::default()),
         handler,
         replication,
     )
-    .map_err(|why| cannot(why, "end what holds the port, or start the daemon"))
+    .map_err(|err| {
+        invite_error(
+            err,
+            "stop the process that holds the port, or start the daemon",
+        )
+    })
 }
 
 impl JoinHandler {
-    fn open(self: &Arc<JoinHandler>, door: &handed::Receiver) {
+    fn open(self: &Arc<JoinHandler>, receiver: &handoff::Receiver) {
         loop {
-            let next = door.next();
+            let next = receiver.accept();
             if self.closed.load(SeqCst) {
                 return;
             }
             let Ok(stream) = next else { continue };
-            let Some((from, place)) = stream
+            let Some((from, slot)) = stream
                 .peer_addr()
                 .ok()
-                .and_then(|from| Some((from.ip(), self.places.take(from.ip(), &stream)?)))
+                .and_then(|from| Some((from.ip(), self.slots.acquire(from.ip(), &stream)?)))
             else {
                 continue;
             };
-            let desk = self.clone();
-            // Without a thread for him he is turned away, and tries again.
+            let handler = self.clone();
+            // If no thread can be started, the connection is closed and the guest retries.
             let _ = std::thread::Builder::new()
                 .name("guest".into())
                 .spawn(move || {
-                    desk.meet(stream, from);
-                    drop(place);
+                    handler.handle_connection(stream, from);
+                    drop(slot);
                 });
         }
     }
 
-    fn meet(&self, stream: TcpStream, from: IpAddr) {
-        let deadline = Instant::now() + limits::PROOF;
-        match exchange::host(
+    fn handle_connection(&self, stream: TcpStream, from: IpAddr) {
+        let deadline = Instant::now() + limits::PROOF_TIMEOUT;
+        match exchange::accept(
             stream,
-            &self.lock,
-            || self.left.lock().begin(),
+            &self.verifier,
+            || self.attempts.lock().try_begin(),
             &self.hello,
             deadline,
         ) {
             Ok(secure) => {
                 {
-                    let mut left = self.left.lock();
-                    left.end(true);
-                    left.guests += 1;
+                    let mut attempts = self.attempts.lock();
+                    attempts.finish(true);
+                    attempts.guests += 1;
                 }
-                if let Err(why) = self.receive(secure, from) {
-                    tracing::debug!(%from, %why, "a guest has gone");
+                if let Err(err) = self.serve_guest(secure, from) {
+                    tracing::debug!(%from, %err, "a guest disconnected");
                 }
-                self.left.lock().guests -= 1;
+                self.attempts.lock().guests -= 1;
             }
-            Err(ExchangeError::Wrong) => {
-                let (left, is_busy) = {
-                    let mut all = self.left.lock();
-                    (all.end(false), all.used || all.guests > 0)
+            Err(ExchangeError::WrongCode) => {
+                let (attempts, is_busy) = {
+                    let mut all = self.attempts.lock();
+                    (all.finish(false), all.used || all.guests > 0)
                 };
-                // Wrong codes do not end it beneath somebody who has the right one.
-                if left > 0 || !is_busy {
-                    self.tell(InvitationNews::Guessed { from, left });
+                // Wrong codes must not close the invitation while a guest with the right code is
+                // being admitted.
+                if attempts > 0 || !is_busy {
+                    self.emit(InvitationEvent::WrongCode {
+                        from,
+                        remaining: attempts,
+                    });
                 }
             }
-            Err(why) => tracing::debug!(%from, %why, "a connection that was none of a guest"),
+            Err(err) => {
+                tracing::debug!(%from, %err, "rejected a connection that is not a valid join attempt")
+            }
         }
     }
 
-    /// Somebody who has the code.
-    fn receive(&self, mut secure: Secure, from: IpAddr) -> Result<(), ExchangeError> {
-        let arrival: JoinRequest =
-            exchange::receive(&mut secure, Instant::now() + limits::ARRIVAL)?;
+    /// Handles a guest that has proved the code.
+    fn serve_guest(&self, mut secure: SecureConnection, from: IpAddr) -> Result<(), ExchangeError> {
+        let request: JoinRequest =
+            exchange::receive(&mut secure, Instant::now() + limits::JOIN_TIMEOUT)?;
         let joined = {
-            let _alone = self.taking.lock();
-            let mut answer = self.judge(&arrival);
-            let mut bytes = encode(&answer);
-            if bytes.len() > limits::MESSAGE {
-                let why = format!(
+            let _guard = self.admission_lock.lock();
+            let mut response = self.admit(&request);
+            let mut bytes = encode(&response);
+            if bytes.len() > limits::MAX_MESSAGE_BYTES {
+                let reason = format!(
                     "the configuration is larger than {} MiB",
-                    limits::MESSAGE >> 20
+                    limits::MAX_MESSAGE_BYTES >> 20
                 );
-                answer = JoinAnswer::Refused {
-                    why,
-                    cure: "keep what is no configuration outside the modules' folders".into(),
+                response = JoinResponse::Refused {
+                    reason,
+                    hint: "move files that are not configuration out of the module directories"
+                        .into(),
                 };
-                bytes = encode(&answer);
+                bytes = encode(&response);
             }
-            let joined = match answer {
-                JoinAnswer::Welcome(welcome) => {
-                    self.left.lock().used = true;
-                    Some(Newcomer {
+            let joined = match response {
+                JoinResponse::Welcome(welcome) => {
+                    self.attempts.lock().used = true;
+                    Some(JoinedMachine {
                         name: welcome.name,
-                        addresses: arrival.addresses,
+                        addresses: request.addresses,
                     })
                 }
-                JoinAnswer::Refused { why, .. } => {
-                    self.tell(InvitationNews::Refused { from, why });
+                JoinResponse::Refused { reason, .. } => {
+                    self.emit(InvitationEvent::Refused { from, reason });
                     None
                 }
             };
             let sent = secure.send(
-                MessageKind::Answer,
+                MessageKind::Response,
                 0,
                 &bytes,
-                Instant::now() + limits::ARRIVAL,
+                Instant::now() + limits::JOIN_TIMEOUT,
             );
             if let (Err(_), Some(joined)) = (&sent, &joined) {
-                self.tell(InvitationNews::Lost(joined.clone()));
+                self.emit(InvitationEvent::Lost(joined.clone()));
             }
             sent?;
             joined
         };
         let Some(joined) = joined else { return Ok(()) };
-        let written = secure.recv(Instant::now() + limits::ARRIVAL);
-        self.tell(if written.is_ok() {
-            InvitationNews::Joined(joined)
+        let written = secure.recv(Instant::now() + limits::JOIN_TIMEOUT);
+        self.emit(if written.is_ok() {
+            InvitationEvent::Joined(joined)
         } else {
-            InvitationNews::Lost(joined)
+            InvitationEvent::Lost(joined)
         });
         Ok(())
     }
 
-    fn judge(&self, arrival: &JoinRequest) -> JoinAnswer {
-        if self.left.lock().used {
-            return JoinAnswer::Refused {
-                why: "the invitation was used by another machine".into(),
-                cure: "ask for another one".into(),
+    fn admit(&self, request: &JoinRequest) -> JoinResponse {
+        if self.attempts.lock().used {
+            return JoinResponse::Refused {
+                reason: "the invitation was used by another machine".into(),
+                hint: "create a new invitation".into(),
             };
         }
         let admitted = match self.role {
-            InvitedAs::Node => admit_node(&self.config, self.me, arrival),
-            InvitedAs::Witness => admit_witness(&self.config, arrival),
+            InvitedAs::Node => admit_node(&self.config, self.me, request),
+            InvitedAs::Witness => admit_witness(&self.config, request),
         };
         admitted.map_or_else(
-            |(why, cure)| JoinAnswer::Refused { why, cure },
-            JoinAnswer::Welcome,
+            |(reason, hint)| JoinResponse::Refused { reason, hint },
+            JoinResponse::Welcome,
         )
     }
 
-    fn tell(&self, news: InvitationNews) {
-        // Nobody reads any more when the invitation has ended.
-        let _ = self.news.try_send(news);
+    fn emit(&self, event: InvitationEvent) {
+        // The receiver is gone once the invitation has ended.
+        let _ = self.events.try_send(event);
     }
 }
 
-/// Where a witness listens.
+/// The port on which a witness listens.
 pub const WITNESS_PORT: u16 = 7409;
-/// The file of its key, beside `cluster.toml`.
+/// The name of the witness key file, next to `cluster.toml`.
 const WITNESS_KEY: &str = "witness.key";
 
-/// Why not, and what to do.
+/// The reason for a refusal, and a hint for the operator.
 type JoinRefusal = (String, String);
 
-fn refusal(why: impl std::fmt::Display, cure: impl Into<String>) -> JoinRefusal {
-    (why.to_string(), cure.into())
+fn refusal(reason: impl std::fmt::Display, hint: impl Into<String>) -> JoinRefusal {
+    (reason.to_string(), hint.into())
 }
 
 fn load(dir: &Path) -> Result<Cluster, JoinRefusal> {
-    config::load_cluster(dir)
-        .map_err(|problems| refusal(Problem::first(&problems), "correct it on the inviting node"))
+    config::load_cluster(dir).map_err(|problems| {
+        refusal(
+            Problem::summarize(&problems),
+            "correct it on the inviting node",
+        )
+    })
 }
 
-/// The keys that every node has.
-pub fn keys(dir: &Path, cluster: &Cluster) -> Result<Vec<FileImage>, PushError> {
+/// Returns the key files that every node needs.
+pub fn shared_keys(dir: &Path, cluster: &Cluster) -> Result<Vec<FileImage>, PushError> {
     let witness = match &cluster.quorum {
         Some(Quorum::Witness { key_file, .. }) => Some(key_file),
         _ => None,
     };
     std::iter::once(&cluster.key_file)
         .chain(witness)
-        .map(|path| push::key(dir, path))
+        .map(|path| push::read_key_image(dir, path))
         .collect()
 }
 
-/// A node: a new one, or one that is in the file already and comes for what it needs.
+/// Admits a node. It is either new, or already listed in `cluster.toml` and only needs the files.
 pub(super) fn admit_node(
     dir: &Path,
     me: NodeId,
-    arrival: &JoinRequest,
+    request: &JoinRequest,
 ) -> Result<Welcome, JoinRefusal> {
     let cluster = load(dir)?;
     let host = &cluster.nodes[usize::from(me.0)];
-    let has = |node: &&NodeConfig| {
+    let has_address = |node: &&NodeConfig| {
         node.networks
             .iter()
-            .any(|network| arrival.addresses.contains(&network.advertise))
+            .any(|network| request.addresses.contains(&network.advertise))
     };
-    let name = match cluster.nodes.iter().find(has) {
+    let name = match cluster.nodes.iter().find(has_address) {
         Some(node) if node.id == me => {
             return Err(refusal(
-                format!("it comes from an address of {} itself", node.name),
-                "say `understudy join` on the other machine, with --address where it has several",
+                format!("the request comes from an address of {} itself", node.name),
+                "run `understudy join` on the other machine, with --address if it has several addresses",
             ));
         }
-        Some(node) if arrival.name.as_ref().is_some_and(|name| *name != node.name) => {
+        Some(node) if request.name.as_ref().is_some_and(|name| *name != node.name) => {
             return Err(refusal(
-                format!("its address is that of node {} in cluster.toml", node.name),
-                "leave --name out",
+                format!("its address belongs to node {} in cluster.toml", node.name),
+                "omit --name",
             ));
         }
         Some(node) => node.name.clone(),
         None => {
-            if arrival.addresses.len() != host.networks.len() {
-                let why = format!(
-                    "it named {} addresses, and {} has {}",
-                    arrival.addresses.len(),
+            if request.addresses.len() != host.networks.len() {
+                let cause = format!(
+                    "it specified {} addresses, but {} has {}",
+                    request.addresses.len(),
                     host.name,
                     host.networks.len()
                 );
                 return Err(refusal(
-                    why,
-                    "name one for each network with --address, in the same order",
+                    cause,
+                    "specify one address per network with --address, in the same order",
                 ));
             }
-            if let Some(address) = arrival
+            if let Some(address) = request
                 .addresses
                 .iter()
-                .find(|address| !is_elsewhere(**address, host))
+                .find(|address| !is_remote_address(**address, host))
             {
-                let why = format!(
-                    "{address} is no address at which {} would find another machine",
+                let cause = format!(
+                    "{address} is not an address at which {} could reach another machine",
                     host.name
                 );
                 return Err(refusal(
-                    why,
-                    "name the address that other machines reach it at with --address",
+                    cause,
+                    "use --address to specify the address at which other machines reach it",
                 ));
             }
-            let name = free(&cluster, arrival)?;
+            let name = choose_name(&cluster, request)?;
             let like = &host.networks;
-            config::edit::node(dir, &name, &arrival.addresses, like)
-                .map_err(|why| refusal(why, "correct it on the inviting node"))?;
+            config::edit::add_node(dir, &name, &request.addresses, like)
+                .map_err(|cause| refusal(cause, "correct it on the inviting node"))?;
             name
         }
     };
-    let cannot = |why: PushError| refusal(why, "correct it on the inviting node");
+    let invite_error = |cause: PushError| refusal(cause, "correct it on the inviting node");
     let cluster = load(dir)?;
     Ok(Welcome {
         name,
-        files: push::pack(dir).map_err(cannot)?,
-        keys: keys(dir, &cluster).map_err(cannot)?,
+        files: push::pack(dir).map_err(invite_error)?,
+        keys: shared_keys(dir, &cluster).map_err(invite_error)?,
     })
 }
 
-/// Whether another machine can have this address. Two nodes on one machine would end its daemon, which would not know which one it is.
-fn is_elsewhere(address: IpAddr, host: &NodeConfig) -> bool {
-    let apart = address.is_loopback()
+/// Returns true if `address` can belong to another machine. With two nodes on one machine, the
+/// daemon could not identify its node and would exit.
+fn is_remote_address(address: IpAddr, host: &NodeConfig) -> bool {
+    let is_loopback_cluster = address.is_loopback()
         && host
             .networks
             .iter()
             .any(|network| network.advertise.is_loopback());
-    let nobody = address.is_unspecified()
+    let is_not_unicast = address.is_unspecified()
         || address.is_multicast()
         || address == IpAddr::V4(Ipv4Addr::BROADCAST);
-    // The way to one's own address begins there.
-    let is_here = || super::address_towards(address).is_ok_and(|own| own == address);
-    !nobody && (apart || !address.is_loopback() && !is_here())
+    // The route to a local address has that address as its source.
+    let is_local = || super::address_towards(address).is_ok_and(|source| source == address);
+    !is_not_unicast && (is_loopback_cluster || !address.is_loopback() && !is_local())
 }
 
-/// The name that was asked for, else that of the machine, with a number where fresh machines are all called the same.
-fn free(cluster: &Cluster, arrival: &JoinRequest) -> Result<String, JoinRefusal> {
-    if let Some(name) = &arrival.name {
+/// Returns the requested name, or else the host name with a numeric suffix if it is taken.
+fn choose_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, JoinRefusal> {
+    if let Some(name) = &request.name {
         return match cluster.node(name) {
             Some(_) => Err(refusal(
-                format!("there is a node {name} with other addresses"),
-                "take another --name; is it to be replaced: `understudy node replace`",
+                format!("node {name} already exists with other addresses"),
+                "choose another --name, or use `understudy node replace` to replace that node",
             )),
             None => Ok(name.clone()),
         };
     }
-    let host = super::as_node(&arrival.host, cluster.nodes.len() + 1);
+    let host = super::node_name_from_host(&request.host, cluster.nodes.len() + 1);
     let numbered = (2..).map(|number| format!("{host}-{number}"));
     Ok(std::iter::once(host.clone())
         .chain(numbered)
@@ -621,18 +664,18 @@ fn free(cluster: &Cluster, arrival: &JoinRequest) -> Result<String, JoinRefusal>
         .unwrap_or(host))
 }
 
-/// The witness: it gets a key of its own, and the nodes learn where it is.
-pub(super) fn admit_witness(dir: &Path, arrival: &JoinRequest) -> Result<Welcome, JoinRefusal> {
+/// Admits a witness. It receives a separate key, and its address is added to `cluster.toml`.
+pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome, JoinRefusal> {
     let cluster = load(dir)?;
-    let address = arrival
+    let address = request
         .addresses
         .first()
-        .ok_or_else(|| refusal("it named no address", "name one with --address"))?;
+        .ok_or_else(|| refusal("it specified no address", "specify one with --address"))?;
     let host = cluster
         .nodes
         .first()
         .ok_or_else(|| refusal("the cluster has no node", "correct cluster.toml"))?;
-    if !is_elsewhere(*address, host)
+    if !is_remote_address(*address, host)
         || cluster.nodes.iter().any(|node| {
             node.networks
                 .iter()
@@ -640,8 +683,10 @@ pub(super) fn admit_witness(dir: &Path, arrival: &JoinRequest) -> Result<Welcome
         })
     {
         return Err(refusal(
-            format!("{address} is a node of the cluster, or no other machine's address"),
-            "a witness is a third machine: it has to stay when a node goes",
+            format!(
+                "{address} belongs to a node of the cluster, or cannot belong to another machine"
+            ),
+            "the witness must be a third machine, so that it survives the failure of a node",
         ));
     }
     let file = match &cluster.quorum {
@@ -650,23 +695,30 @@ pub(super) fn admit_witness(dir: &Path, arrival: &JoinRequest) -> Result<Welcome
             key_file,
         }) if known.ip() == *address => key_file.clone(),
         Some(_) => {
-            let cure = format!("remove [quorum] from {CLUSTER_FILE} on the inviting node first");
-            return Err(refusal("cluster.toml names another quorum", cure));
+            let hint = format!("remove [quorum] from {CLUSTER_FILE} on the inviting node first");
+            return Err(refusal(
+                "cluster.toml already specifies another quorum",
+                hint,
+            ));
         }
         None => {
             let file = dir.join(WITNESS_KEY);
             if !file.exists() {
-                KeyRing::generate_file(&file)
-                    .map_err(|why| refusal(why, "see that the configuration can be written"))?;
+                KeyRing::generate_file(&file).map_err(|err| {
+                    refusal(
+                        err,
+                        "make sure that the configuration directory is writable",
+                    )
+                })?;
             }
             let listens = SocketAddr::new(*address, WITNESS_PORT);
-            config::edit::witness(dir, listens, WITNESS_KEY)
-                .map_err(|why| refusal(why, "correct it on the inviting node"))?;
+            config::edit::add_witness(dir, listens, WITNESS_KEY)
+                .map_err(|err| refusal(err, "correct it on the inviting node"))?;
             file
         }
     };
-    let key =
-        push::key(dir, &file).map_err(|why| refusal(why, "correct it on the inviting node"))?;
+    let key = push::read_key_image(dir, &file)
+        .map_err(|err| refusal(err, "correct it on the inviting node"))?;
     let path = format!("{}.key", cluster.name);
     Ok(Welcome {
         name: format!("the witness at {address}"),

@@ -1,9 +1,10 @@
-//! How a machine joins a cluster without anybody copying keys. A short code goes from person to person; under its protection the key and
-//! the configuration go from machine to machine. Why it is done this way: docs/adr/0039; the bytes: docs/wire.md.
+//! Joins a machine to a cluster without copying keys by hand. The operator transfers a short code,
+//! which protects the transfer of the keys and the configuration between the machines. See
+//! docs/adr/0039 for the rationale and docs/wire.md for the format.
 //!
-//! - [`Code`]: what people say to each other, and `exchange`: what that is worth on a connection;
-//! - [`host`]: who invites, and what the cluster's configuration makes of a guest;
-//! - [`guest`]: who joins.
+//! - [`Code`]: the invitation code, and `exchange`: the key exchange based on it;
+//! - [`host`]: the inviting node, which adds the guest to the cluster's configuration;
+//! - [`guest`]: the joining machine.
 
 #[doc(hidden)] // Public only for the fuzz targets.
 pub mod exchange;
@@ -22,22 +23,22 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
 
-/// What the connections of guests name in place of a module, which cannot be called that: the daemon hands them to who invites, as it
-/// hands others to engines.
-const DOOR: &str = ":invitation";
+/// The name that a guest's connection gives in place of a module name; no module can have it. The
+/// daemon hands such connections to the inviting process, as it hands others to engines.
+const INVITATION_ENDPOINT: &str = ":invitation";
 
-/// The digits of an invitation.
+/// The digits of an invitation code.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Code(String);
 
 impl Code {
-    /// A new one.
-    fn draw() -> Code {
-        let digits = limits::CODE as u32;
+    /// Generates a random code.
+    fn generate() -> Code {
+        let digits = limits::CODE_DIGITS as u32;
         Code(format!(
             "{:0width$}",
-            exchange::Random.gen_range(0..10_u64.pow(digits)),
-            width = limits::CODE
+            exchange::SystemRng.gen_range(0..10_u64.pow(digits)),
+            width = limits::CODE_DIGITS
         ))
     }
 
@@ -46,10 +47,10 @@ impl Code {
     }
 }
 
-/// In two halves, as one says a telephone number.
+/// Formats the code in two halves, like a telephone number.
 impl fmt::Display for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (first, second) = self.0.split_at(limits::CODE / 2);
+        let (first, second) = self.0.split_at(limits::CODE_DIGITS / 2);
         write!(f, "{first}-{second}")
     }
 }
@@ -63,77 +64,82 @@ impl fmt::Debug for Code {
 impl FromStr for Code {
     type Err = String;
 
-    fn from_str(word: &str) -> Result<Code, String> {
-        let digits: String = word
+    fn from_str(text: &str) -> Result<Code, String> {
+        let digits: String = text
             .chars()
             .filter(|c| !c.is_whitespace() && *c != '-')
             .collect();
-        let sound =
-            digits.len() == limits::CODE && digits.bytes().all(|byte| byte.is_ascii_digit());
-        if sound {
+        let is_valid =
+            digits.len() == limits::CODE_DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit());
+        if is_valid {
             Ok(Code(digits))
         } else {
             Err(format!(
                 "expected the {} digits that `understudy invite` printed",
-                limits::CODE
+                limits::CODE_DIGITS
             ))
         }
     }
 }
 
-/// As what a machine is invited.
+/// The role for which a machine is invited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum InvitedAs {
-    /// Runs modules.
+    /// A node that runs modules.
     Node,
-    /// Votes when nodes have lost each other, and never gets the cluster's key.
+    /// A witness, which votes when the nodes lose contact. It never receives the cluster key.
     Witness,
 }
 
-/// The host's hello.
+/// The host's first message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[doc(hidden)] // Public only for the fuzz targets.
-pub struct Inviting {
+pub struct InviteHello {
     cluster: String,
     node: String,
     role: InvitedAs,
-    /// Where the inviting node is reached, in the order of networks: the guest has an address on each.
+    /// The inviting node's addresses, in network order. The guest needs an address on each network.
     networks: Vec<IpAddr>,
 }
 
-/// Who comes.
+/// The guest's request to join.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[doc(hidden)] // Public only for the fuzz targets.
 pub struct JoinRequest {
-    /// The name that the operator wants for it.
+    /// The node name that the operator requested, if any.
     name: Option<String>,
-    /// What the machine calls itself.
+    /// The guest's host name.
     host: String,
-    /// Its addresses, in the order of the host's networks.
+    /// The guest's addresses, in the order of the host's networks.
     addresses: Vec<IpAddr>,
 }
 
-/// To an [`JoinRequest`].
+/// The response to a [`JoinRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[doc(hidden)] // Public only for the fuzz targets.
-pub enum JoinAnswer {
+pub enum JoinResponse {
     Welcome(Welcome),
-    Refused { why: String, cure: String },
+    Refused {
+        #[serde(rename = "why")]
+        reason: String,
+        #[serde(rename = "cure")]
+        hint: String,
+    },
 }
 
-/// What a guest is given.
+/// The data that an admitted guest receives.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[doc(hidden)] // Public only for the fuzz targets.
 pub struct Welcome {
-    /// What it is called from now on.
+    /// The name assigned to the guest.
     name: String,
     files: Vec<FileImage>,
     keys: Vec<FileImage>,
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
-    rmp_serde::to_vec_named(message).expect("plain data becomes MessagePack")
+    rmp_serde::to_vec_named(message).expect("plain data always encodes as MessagePack")
 }
 
 fn host_name() -> String {
@@ -143,26 +149,27 @@ fn host_name() -> String {
         .to_owned()
 }
 
-/// What this machine is called as a node, in this place.
-pub fn this_machine(place: usize) -> String {
-    as_node(&host_name(), place)
+/// Returns the default node name of this machine as the cluster's node number `position`.
+pub fn local_node_name(position: usize) -> String {
+    node_name_from_host(&host_name(), position)
 }
 
-/// A machine's name as that of a node; `node2` for the second one when it has none that can be used.
-fn as_node(host: &str, place: usize) -> String {
+/// Derives a node name from a host name. If the host name is unusable, the second node is called
+/// `node2`, and so on.
+fn node_name_from_host(host: &str, position: usize) -> String {
     let short = host.split('.').next().unwrap_or_default();
-    let room_for_a_number = short.len() + 4 <= crate::config::limits::NAME;
-    if is_name(short) && short != "localhost" && room_for_a_number {
+    let fits_suffix = short.len() + 4 <= crate::config::limits::MAX_NAME_LEN;
+    if is_name(short) && short != "localhost" && fits_suffix {
         short.to_owned()
     } else {
-        format!("node{place}")
+        format!("node{position}")
     }
 }
 
-/// This machine's address on the way to another one.
+/// Returns the local address that this machine uses to reach `to`.
 ///
 /// # Errors
-/// There is no route to it.
+/// Fails if there is no route.
 pub fn address_towards(to: IpAddr) -> io::Result<IpAddr> {
     let any: IpAddr = if to.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
@@ -170,15 +177,15 @@ pub fn address_towards(to: IpAddr) -> io::Result<IpAddr> {
         Ipv6Addr::UNSPECIFIED.into()
     };
     let socket = UdpSocket::bind((any, 0))?;
-    // Sends nothing: the kernel looks for the way.
+    // This sends nothing; it only makes the kernel select a route.
     socket.connect((to, 9))?;
     Ok(socket.local_addr()?.ip())
 }
 
-/// Where somebody invites, as people write it.
-pub fn host_at(word: &str) -> Result<SocketAddr, String> {
+/// Parses the address of an inviting node. The port defaults to the control port.
+pub fn parse_host_address(text: &str) -> Result<SocketAddr, String> {
     let port = crate::config::Ports::default().control;
-    word.parse()
-        .or_else(|_| word.parse().map(|ip: IpAddr| SocketAddr::new(ip, port)))
+    text.parse()
+        .or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port)))
         .map_err(|_| "expected an IP address, such as 10.0.0.1".into())
 }

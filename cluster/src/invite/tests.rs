@@ -1,7 +1,7 @@
-//! Guests, and who is none: over real sockets, each test with a host of its own on an address of its own.
+//! Tests valid and hostile guests over real sockets. Each test has its own host and addresses.
 
 use super::guest::{self, JoinOptions, Joined};
-use super::host::{Host, InvitationNews};
+use super::host::{Host, InvitationEvent};
 use super::{Code, InvitedAs};
 use crate::config::edit::cluster_template;
 use crate::config::{Quorum, load_cluster};
@@ -18,9 +18,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Two machines: one with a cluster, one without anything.
+/// Two machines: one with a cluster configuration and one without.
 struct Pair {
     dir: tempfile::TempDir,
     net: u8,
@@ -32,17 +32,17 @@ impl Pair {
             dir: tempfile::tempdir().unwrap(),
             net,
         };
-        fs::create_dir(pair.place("a")).unwrap();
+        fs::create_dir(pair.path("a")).unwrap();
         let text = cluster_template("shop", &["alpha"], &[vec![pair.ip(1)]]);
-        fs::write(pair.place("a").join("cluster.toml"), text).unwrap();
-        KeyRing::generate_file(&pair.place("a").join("cluster.key")).unwrap();
-        let folder = pair.place("a").join("modules/web");
-        fs::create_dir_all(&folder).unwrap();
+        fs::write(pair.path("a").join("cluster.toml"), text).unwrap();
+        KeyRing::generate_file(&pair.path("a").join("cluster.key")).unwrap();
+        let module_dir = pair.path("a").join("modules/web");
+        fs::create_dir_all(&module_dir).unwrap();
         let values = Values::from([("node".to_owned(), "alpha".to_owned())]);
         for file in templates::render(templates::find("service").unwrap(), &values).unwrap() {
-            fs::write(folder.join(&file.path), &file.bytes).unwrap();
+            fs::write(module_dir.join(&file.path), &file.bytes).unwrap();
             fs::set_permissions(
-                folder.join(&file.path),
+                module_dir.join(&file.path),
                 fs::Permissions::from_mode(if file.executable { 0o755 } else { 0o644 }),
             )
             .unwrap();
@@ -50,7 +50,7 @@ impl Pair {
         pair
     }
 
-    fn place(&self, name: &str) -> PathBuf {
+    fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -58,18 +58,18 @@ impl Pair {
         Ipv4Addr::new(127, 74, self.net, host).into()
     }
 
-    /// The port of the last one may not be free yet.
+    /// Opens an invitation, retrying while the previous one still holds the port.
     fn invite(&self, role: InvitedAs) -> Host {
-        let until = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             match Host::open(
-                &self.place("a"),
-                &self.place("run"),
+                &self.path("a"),
+                &self.path("run"),
                 role,
                 Some("alpha"),
                 false,
             ) {
-                Err(failure) if failure.why.contains("in use") && Instant::now() < until => {
+                Err(failure) if failure.reason.contains("in use") && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(5))
                 }
                 other => return other.unwrap(),
@@ -84,13 +84,13 @@ impl Pair {
             code: code.clone(),
             name: Some("beta".into()),
             addresses: vec![self.ip(2)],
-            config: self.place("b"),
+            config: self.path("b"),
             replace: false,
         }
     }
 
     fn mode(&self, file: &str) -> u32 {
-        fs::metadata(self.place("b").join(file))
+        fs::metadata(self.path("b").join(file))
             .unwrap()
             .permissions()
             .mode()
@@ -98,8 +98,8 @@ impl Pair {
     }
 }
 
-/// Another code than this one.
-fn wrong(code: &Code) -> Code {
+/// Returns a code that differs from `code`.
+fn wrong_code(code: &Code) -> Code {
     let digits: String = code
         .to_string()
         .replace('-', "")
@@ -109,18 +109,22 @@ fn wrong(code: &Code) -> Code {
     digits.parse().unwrap()
 }
 
-fn refused<T>(outcome: Result<T, Failure>) -> String {
+fn refusal_message<T>(outcome: Result<T, Failure>) -> String {
     let failure = outcome.err().expect("refused");
     assert_eq!(failure.kind, FailureKind::Refused, "{failure}");
     failure.to_string()
 }
 
 #[test]
-fn codes_are_typed_as_people_like() {
-    let code = Code::draw();
-    let said = code.to_string();
-    assert_eq!((said.len(), said.as_bytes()[4]), (9, b'-'));
-    for typed in [said.clone(), said.replace('-', ""), said.replace('-', " ")] {
+fn codes_parse_with_or_without_separators() {
+    let code = Code::generate();
+    let formatted = code.to_string();
+    assert_eq!((formatted.len(), formatted.as_bytes()[4]), (9, b'-'));
+    for typed in [
+        formatted.clone(),
+        formatted.replace('-', ""),
+        formatted.replace('-', " "),
+    ] {
         assert!(typed.parse::<Code>().unwrap() == code);
     }
     for typed in [
@@ -135,11 +139,15 @@ fn codes_are_typed_as_people_like() {
             "{typed}"
         );
     }
-    assert_eq!(format!("{code:?}"), "Code", "no log has it");
+    assert_eq!(
+        format!("{code:?}"),
+        "Code",
+        "the code must not appear in logs"
+    );
 }
 
 #[test]
-fn a_machine_joins_once_with_everything() {
+fn node_receives_all_files_and_code_is_single_use() {
     let pair = Pair::new(1);
     let host = pair.invite(InvitedAs::Node);
     let joined = guest::join(&pair.guest(host.code())).unwrap();
@@ -150,12 +158,12 @@ fn a_machine_joins_once_with_everything() {
             name: "beta".into()
         }
     );
-    let told = host.wait(LONG, |_| ()).unwrap();
+    let machine = host.wait(TIMEOUT, |_| ()).unwrap();
     assert_eq!(
-        (told.name.as_str(), told.addresses),
+        (machine.name.as_str(), machine.addresses),
         ("beta", vec![pair.ip(2)])
     );
-    let [ours, theirs] = ["a", "b"].map(|place| load_cluster(&pair.place(place)).unwrap());
+    let [ours, theirs] = ["a", "b"].map(|name| load_cluster(&pair.path(name)).unwrap());
     assert_eq!((ours.digest, ours.nodes.len()), (theirs.digest, 2));
     for file in [
         "cluster.key",
@@ -163,8 +171,8 @@ fn a_machine_joins_once_with_everything() {
         "modules/web/module.toml",
     ] {
         assert!(
-            fs::read(pair.place("a").join(file)).unwrap()
-                == fs::read(pair.place("b").join(file)).unwrap(),
+            fs::read(pair.path("a").join(file)).unwrap()
+                == fs::read(pair.path("b").join(file)).unwrap(),
             "{file}"
         );
     }
@@ -173,28 +181,29 @@ fn a_machine_joins_once_with_everything() {
         [0o600, 0o755, 0o644]
     );
     assert!(
-        !pair.place("b.previous").exists(),
-        "there was nothing to keep"
+        !pair.path("b.previous").exists(),
+        "there was nothing to back up"
     );
-    // The same code a second time.
+    // The code cannot be used a second time.
     let again = JoinOptions {
-        config: pair.place("c"),
+        config: pair.path("c"),
         addresses: vec![pair.ip(3)],
         name: None,
         ..pair.guest(host.code())
     };
-    assert!(refused(guest::join(&again)).contains("the invitation is over"));
+    assert!(refusal_message(guest::join(&again)).contains("the invitation is no longer valid"));
     drop(host);
-    assert!(!pair.place("c").exists() && load_cluster(&pair.place("a")).unwrap().nodes.len() == 2);
+    assert!(!pair.path("c").exists() && load_cluster(&pair.path("a")).unwrap().nodes.len() == 2);
 }
 
-/// A new server of a node's name, and a node that comes for a key: cluster.toml has them already.
+/// Covers a replacement server and a node that only needs the keys. Both are already in
+/// `cluster.toml`.
 #[test]
-fn who_is_a_node_already_gets_its_name_and_what_was_there_is_kept() {
+fn rejoining_node_keeps_its_name_and_gets_a_backup() {
     let pair = Pair::new(2);
     let host = pair.invite(InvitedAs::Node);
     guest::join(&pair.guest(host.code())).unwrap();
-    host.wait(LONG, |_| ()).unwrap();
+    host.wait(TIMEOUT, |_| ()).unwrap();
     drop(host);
     let host = pair.invite(InvitedAs::Node);
     let mut options = JoinOptions {
@@ -202,10 +211,10 @@ fn who_is_a_node_already_gets_its_name_and_what_was_there_is_kept() {
         ..pair.guest(host.code())
     };
     assert!(
-        refused(guest::join(&options)).contains("--replace"),
-        "nothing gives way without a word"
+        refusal_message(guest::join(&options)).contains("--replace"),
+        "an existing configuration is replaced only with --replace"
     );
-    fs::write(pair.place("b").join("note"), "mine").unwrap();
+    fs::write(pair.path("b").join("note"), "mine").unwrap();
     options.replace = true;
     assert_eq!(
         guest::join(&options).unwrap(),
@@ -214,44 +223,44 @@ fn who_is_a_node_already_gets_its_name_and_what_was_there_is_kept() {
             name: "beta".into()
         }
     );
-    assert_eq!(load_cluster(&pair.place("a")).unwrap().nodes.len(), 2);
-    assert!(pair.place("b").join("note").exists() && pair.place("b.previous/cluster.key").exists());
+    assert_eq!(load_cluster(&pair.path("a")).unwrap().nodes.len(), 2);
+    assert!(pair.path("b").join("note").exists() && pair.path("b.previous/cluster.key").exists());
 }
 
 #[test]
-fn a_guest_that_cannot_be_taken_in_may_come_again() {
+fn refused_guest_can_retry() {
     let pair = Pair::new(3);
     let host = pair.invite(InvitedAs::Node);
     let taken = JoinOptions {
         name: Some("alpha".into()),
         ..pair.guest(host.code())
     };
-    assert!(refused(guest::join(&taken)).contains("there is a node alpha"));
+    assert!(refusal_message(guest::join(&taken)).contains("node alpha already exists"));
     let itself = JoinOptions {
         addresses: vec![pair.ip(1)],
         name: None,
         ..pair.guest(host.code())
     };
-    assert!(refused(guest::join(&itself)).contains("an address of alpha itself"));
+    assert!(refusal_message(guest::join(&itself)).contains("an address of alpha itself"));
     let many = JoinOptions {
         addresses: vec![pair.ip(2), pair.ip(3)],
         ..pair.guest(host.code())
     };
-    assert!(refused(guest::join(&many)).contains("alpha has 1"));
-    // Taken in, two nodes of the cluster would be on one machine, and its daemon would end.
+    assert!(refusal_message(guest::join(&many)).contains("alpha has 1"));
+    // If this were admitted, two nodes would be on one machine and its daemon would exit.
     let nowhere = JoinOptions {
         addresses: vec![Ipv4Addr::BROADCAST.into()],
         ..pair.guest(host.code())
     };
     assert!(
-        refused(guest::join(&nowhere))
-            .contains("no address at which alpha would find another machine")
+        refusal_message(guest::join(&nowhere))
+            .contains("not an address at which alpha could reach another machine")
     );
-    assert!(!pair.place("b").exists());
+    assert!(!pair.path("b").exists());
     guest::join(&pair.guest(host.code())).unwrap();
     let mut refusals = 0;
-    host.wait(LONG, |news| {
-        refusals += u32::from(matches!(news, InvitationNews::Refused { .. }))
+    host.wait(TIMEOUT, |event| {
+        refusals += u32::from(matches!(event, InvitationEvent::Refused { .. }))
     })
     .unwrap();
     assert_eq!(refusals, 4);
@@ -261,29 +270,33 @@ fn a_guest_that_cannot_be_taken_in_may_come_again() {
 fn wrong_codes_are_counted_and_end_the_invitation() {
     let pair = Pair::new(4);
     let host = pair.invite(InvitedAs::Node);
-    let guess = || refused(guest::join(&pair.guest(&wrong(host.code()))));
-    // A person who mistypes.
+    let guess = || refusal_message(guest::join(&pair.guest(&wrong_code(host.code()))));
+    // An operator mistypes the code.
     assert!(guess().contains("the code is wrong"));
-    for _ in 1..crate::net::limits::GUESSES {
+    for _ in 1..crate::net::limits::MAX_GUESSES {
         guess();
     }
-    let mut left = Vec::new();
-    let ended = host.wait(LONG, |news| {
-        if let InvitationNews::Guessed { left: more, .. } = news {
-            left.push(*more);
+    let mut remaining = Vec::new();
+    let ended = host.wait(TIMEOUT, |event| {
+        if let InvitationEvent::WrongCode {
+            remaining: more, ..
+        } = event
+        {
+            remaining.push(*more);
         }
     });
-    assert!(refused(ended).contains("5 wrong codes"));
-    assert_eq!(left, [4, 3, 2, 1, 0]);
+    assert!(refusal_message(ended).contains("5 wrong codes"));
+    assert_eq!(remaining, [4, 3, 2, 1, 0]);
     assert!(
-        refused(guest::join(&pair.guest(host.code()))).contains("the invitation is over"),
-        "even with the right one"
+        refusal_message(guest::join(&pair.guest(host.code())))
+            .contains("the invitation is no longer valid"),
+        "even the right code is refused"
     );
-    assert!(!pair.place("b").exists() && load_cluster(&pair.place("a")).unwrap().nodes.len() == 1);
+    assert!(!pair.path("b").exists() && load_cluster(&pair.path("a")).unwrap().nodes.len() == 1);
 }
 
 #[test]
-fn an_invitation_ends_by_itself() {
+fn invitation_expires() {
     let pair = Pair::new(5);
     let host = pair.invite(InvitedAs::Node);
     let options = pair.guest(host.code());
@@ -294,39 +307,43 @@ fn an_invitation_ends_by_itself() {
         FailureKind::TimedOut
     );
     drop(host);
-    // Now the port belongs to a daemon that knows of no invitation, or to nobody.
+    // The port is now closed, or belongs to a daemon without an invitation.
     assert_eq!(
         guest::join(&options).unwrap_err().kind,
         FailureKind::Unreachable
     );
-    assert!(!pair.place("b").exists());
+    assert!(!pair.path("b").exists());
 }
 
-/// They cost neither the invitation nor a guess.
+/// Invalid data and idle connections consume neither the invitation nor a guess.
 #[test]
-fn nonsense_and_floods_keep_nobody_out() {
+fn garbage_and_floods_do_not_block_a_guest() {
     let pair = Pair::new(6);
     let host = pair.invite(InvitedAs::Node);
     let at = SocketAddr::new(pair.ip(1), 7400);
-    let preface = [b"USTY\x01\x02\x0b\0".as_slice(), super::DOOR.as_bytes()].concat();
+    let preface = [
+        b"USTY\x01\x02\x0b\0".as_slice(),
+        super::INVITATION_ENDPOINT.as_bytes(),
+    ]
+    .concat();
     let magic = [preface.as_slice(), b"USTYin\0\x01"].concat();
-    let said = [
+    let payloads = [
         b"GET / HTTP/1.1\r\n\r\n".to_vec(),
         [preface.as_slice(), &[7; 300]].concat(),
         [magic.as_slice(), &[0xff; 300]].concat(),
     ];
-    for bytes in said {
+    for bytes in payloads {
         let mut stream = TcpStream::connect(at).unwrap();
         stream.write_all(&bytes).unwrap();
-        // Closed, with or without what was not read.
+        // The connection is closed, or reset if data was left unread.
         assert!(!matches!(stream.read(&mut [0; 64]), Ok(1..)));
     }
-    let stranger = SocketAddr::new(pair.ip(66), 0);
+    let attacker = SocketAddr::new(pair.ip(66), 0);
     let silent: Vec<TcpStream> = (0..300)
         .filter_map(|number| {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
             socket
-                .bind(&stranger.into())
+                .bind(&attacker.into())
                 .and_then(|()| socket.connect(&at.into()))
                 .ok()?;
             let mut stream = TcpStream::from(socket);
@@ -337,15 +354,18 @@ fn nonsense_and_floods_keep_nobody_out() {
         })
         .collect();
     guest::join(&pair.guest(host.code())).unwrap();
-    host.wait(LONG, |news| {
-        assert!(!matches!(news, InvitationNews::Guessed { .. }), "{news:?}")
+    host.wait(TIMEOUT, |event| {
+        assert!(
+            !matches!(event, InvitationEvent::WrongCode { .. }),
+            "{event:?}"
+        )
     })
     .unwrap();
     drop(silent);
 }
 
-/// Passes bytes on between guests and the host, and changes one of each connection on the way.
-fn between(listener: &TcpListener, host: SocketAddr, change: &Mutex<(bool, usize)>) {
+/// Relays bytes between guests and the host, and flips one bit in each connection.
+fn tampering_proxy(listener: &TcpListener, host: SocketAddr, change: &Mutex<(bool, usize)>) {
     let pass = |mut from: TcpStream, mut to: TcpStream, change: Option<usize>| {
         let (mut seen, mut bytes) = (0, [0; 4096]);
         while let Ok(count @ 1..) = from.read(&mut bytes) {
@@ -373,7 +393,7 @@ fn between(listener: &TcpListener, host: SocketAddr, change: &Mutex<(bool, usize
 }
 
 #[test]
-fn who_stands_between_them_and_changes_a_byte_gets_nothing_through() {
+fn tampering_with_any_message_fails_the_join() {
     let pair = Pair::new(7);
     let listener = TcpListener::bind((pair.ip(9), 7400)).unwrap();
     let (to, host, change) = (
@@ -382,8 +402,9 @@ fn who_stands_between_them_and_changes_a_byte_gets_nothing_through() {
         Arc::new(Mutex::new((true, 0))),
     );
     let changing = change.clone();
-    std::thread::spawn(move || between(&listener, host, &changing));
-    // Magic, the three messages of the code, greetings, proofs, hellos, what is given. Not the lengths of frames: they would be waited for.
+    std::thread::spawn(move || tampering_proxy(&listener, host, &changing));
+    // The offsets cover the magic, the three OPAQUE messages, greetings, proofs, hellos and the
+    // configuration. Frame lengths are left out, because the receiver would wait for more data.
     let up = [25, 70, 130, 190, 230, 260, 300].map(|at| (true, at));
     let down = [0, 40, 300, 325, 360, 390, 425, 600, 2000].map(|at| (false, at));
     for (up, at) in up.into_iter().chain(down) {
@@ -394,7 +415,7 @@ fn who_stands_between_them_and_changes_a_byte_gets_nothing_through() {
             ..pair.guest(host.code())
         });
         assert!(outcome.is_err(), "up: {up}, byte {at}: {outcome:?}");
-        assert!(!pair.place("b").exists(), "up: {up}, byte {at}");
+        assert!(!pair.path("b").exists(), "up: {up}, byte {at}");
     }
 }
 
@@ -413,24 +434,24 @@ fn a_witness_gets_a_key_that_only_votes() {
         Joined::Witness {
             cluster: "shop".into(),
             listen,
-            keys: pair.place("b/witness")
+            keys: pair.path("b/witness")
         }
     );
-    host.wait(LONG, |_| ()).unwrap();
-    let cluster = load_cluster(&pair.place("a")).unwrap();
+    host.wait(TIMEOUT, |_| ()).unwrap();
+    let cluster = load_cluster(&pair.path("a")).unwrap();
     assert!(matches!(&cluster.quorum, Some(Quorum::Witness { address, .. }) if *address == listen));
     let [cluster, witness, given] = ["a/cluster.key", "a/witness.key", "b/witness/shop.key"]
-        .map(|file| KeyRing::load(&pair.place(file)).unwrap());
+        .map(|file| KeyRing::load(&pair.path(file)).unwrap());
     assert!(given == witness && given != cluster);
-    assert!(!pair.place("b/cluster.key").exists() && !pair.place("b/cluster.toml").exists());
+    assert!(!pair.path("b/cluster.key").exists() && !pair.path("b/cluster.toml").exists());
     drop(host);
-    // A node that joins now has the witness' key as well.
+    // A node that joins later also receives the witness key.
     let host = pair.invite(InvitedAs::Node);
     guest::join(&JoinOptions {
         addresses: vec![pair.ip(3)],
-        config: pair.place("c"),
+        config: pair.path("c"),
         ..pair.guest(host.code())
     })
     .unwrap();
-    assert!(KeyRing::load(&pair.place("c/witness.key")).unwrap() == witness);
+    assert!(KeyRing::load(&pair.path("c/witness.key")).unwrap() == witness);
 }

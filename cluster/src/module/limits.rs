@@ -1,91 +1,94 @@
-//! Every bound of what runs for a module, in one place.
+//! The limits and timeouts for a module's application, checks, log and notifications.
 
 use std::time::Duration;
 
-/// Bytes of a line of output that are kept.
-pub const LINE: usize = 4096;
-/// Lines of output that may come at once.
+/// The maximum length of a line of output, in bytes. Longer lines are truncated.
+pub const MAX_LINE_BYTES: usize = 4096;
+/// The number of output lines that are accepted in a burst.
 pub const LINE_BURST: u32 = 500;
-/// Lines of output each second, beyond that.
+/// The sustained rate of output lines per second after a burst.
 pub const LINES_PER_SECOND: u32 = 100;
-/// Bytes of output that are read at a time.
+/// The number of bytes of output that are read at a time.
 pub const OUTPUT_CHUNK: usize = 64 * 1024;
-/// Such pieces that are read without a nap.
-pub const OUTPUT_CHUNKS: u32 = 64;
-/// Shortest nap between looks for output; it doubles while nothing comes.
-pub const OUTPUT_NAP: Duration = Duration::from_millis(20);
-/// Longest nap between looks for output: so late may a line be in the log.
-pub const OUTPUT_NAP_MAX: Duration = Duration::from_secs(2);
+/// The number of chunks that are read without pausing.
+pub const OUTPUT_CHUNKS_PER_POLL: u32 = 64;
+/// The shortest interval for polling the output file. It doubles while there is no output.
+pub const OUTPUT_POLL_MIN: Duration = Duration::from_millis(20);
+/// The longest interval for polling the output file, and thus the maximum delay of a line in the
+/// log.
+pub const OUTPUT_POLL_MAX: Duration = Duration::from_secs(2);
 
-/// A program in the foreground that lives for so long has started.
-pub const SETTLE: Duration = Duration::from_millis(250);
-/// Shortest time between looks whether anything still runs; it doubles.
-pub const LOOK: Duration = Duration::from_millis(20);
-/// Longest time between looks whether anything still runs.
-pub const LOOK_MAX: Duration = Duration::from_millis(500);
-/// Time between looks at a unit of systemd.
-pub const UNIT_LOOK: Duration = Duration::from_secs(2);
-/// Longest that one question to systemd may take.
-pub const UNIT_ANSWER: Duration = Duration::from_secs(10);
-/// Longest that the stop script may take when it is called with force on the way to killing.
-pub const FORCE: Duration = Duration::from_secs(10);
-/// Rounds of killing; what still holds after that cannot be killed.
+/// The time for which a foreground program must stay alive to count as started.
+pub const STARTUP_SETTLE_TIME: Duration = Duration::from_millis(250);
+/// The shortest interval for polling whether processes are still running. It doubles after each
+/// poll.
+pub const PROCESS_POLL_MIN: Duration = Duration::from_millis(20);
+/// The longest interval for polling whether processes are still running.
+pub const PROCESS_POLL_MAX: Duration = Duration::from_millis(500);
+/// The interval for polling the state of a systemd unit.
+pub const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout for one request to systemd.
+pub const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a forced run of the stop script, before the application is killed.
+pub const FORCE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of rounds of killing, after which the remaining processes are considered unkillable.
 pub const KILL_ROUNDS: u32 = 20;
-/// Shortest pause after a round of killing; it doubles.
+/// The shortest pause after a round of killing. It doubles after each round.
 pub const KILL_PAUSE: Duration = Duration::from_millis(10);
-/// Longest pause after a round of killing.
+/// The longest pause after a round of killing.
 pub const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Time limit of an application's probe script.
-pub const PROBE_SCRIPT: Duration = Duration::from_secs(15);
+pub const PROBE_SCRIPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit of each check that substitutes for a probe script.
-pub const STALE_CHECK: Duration = Duration::from_millis(250);
+pub const STALE_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time for a stale instance to exit after it was killed.
-pub const STALE_EXIT: Duration = Duration::from_secs(10);
-/// Bytes of a run record.
-pub const RECORD: u64 = 16 * 1024;
+pub const STALE_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum size of a run record, in bytes.
+pub const MAX_RECORD_BYTES: u64 = 16 * 1024;
 
-/// Probes of one module that run at once; others wait for one to end.
-pub const PROBES: usize = 8;
-/// A probe that is not back so long after its timeout counts as failed, and is waited for no more.
+/// The number of probes of one module that may run concurrently. Further probes wait.
+pub const MAX_CONCURRENT_PROBES: usize = 8;
+/// A probe that has not returned this long after its timeout counts as failed and is abandoned.
 pub const PROBE_MARGIN: Duration = Duration::from_secs(1);
-/// Bytes of what a program said that are kept: the last ones.
-pub const SAID: usize = 2048;
-/// Bytes of what is shown of it.
-pub const SHOWN: usize = 200;
-/// Bytes of a page that are searched.
-pub const PAGE: u64 = 1024 * 1024;
-/// Redirections that are followed.
-pub const REDIRECTS: u32 = 5;
-/// Pause between two echo requests of one probe.
-pub const ECHO_AGAIN: Duration = Duration::from_millis(500);
+/// The number of bytes retained from the end of a program's output.
+pub const OUTPUT_TAIL_BYTES: usize = 2048;
+/// The number of bytes of that output that are shown in messages.
+pub const OUTPUT_SUMMARY_BYTES: usize = 200;
+/// The number of bytes of an HTTP response body that are searched.
+pub const MAX_HTTP_BODY_BYTES: u64 = 1024 * 1024;
+/// The maximum number of HTTP redirects to follow.
+pub const MAX_REDIRECTS: u32 = 5;
+/// The interval between the echo requests of one ping probe.
+pub const ECHO_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Between two looks at what both nodes must have alike.
-pub const ALIKE_EVERY: Duration = Duration::from_secs(60);
-/// Longest that such a look may take.
-pub const ALIKE: Duration = Duration::from_secs(20);
+/// The interval between drift checks.
+pub const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The timeout for one drift check.
+pub const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Events that are kept in memory for those who follow.
-pub const RECENT: usize = 1000;
-/// Bytes of one event in the log; longer texts are cut.
-pub const EVENT: usize = 16 * 1024;
-/// Smallest size at which a log is put aside.
-pub const LOG_MIN: u64 = 4 * EVENT as u64;
-/// Most files that are kept beside the current one.
-pub const LOGS: u32 = 100;
+/// The number of events buffered in memory for readers that follow the log.
+pub const RECENT_EVENTS: usize = 1000;
+/// The maximum size of one event in the log, in bytes. Longer texts are truncated.
+pub const MAX_EVENT_BYTES: usize = 16 * 1024;
+/// The smallest size at which a log is rotated, in bytes.
+pub const MIN_LOG_BYTES: u64 = 4 * MAX_EVENT_BYTES as u64;
+/// The maximum number of rotated log files.
+pub const MAX_ROTATED_LOGS: u32 = 100;
 
-/// Notices that wait to be told.
-pub const NOTICES: usize = 64;
-/// Longest that the notify command may take.
-pub const NOTIFY_COMMAND: Duration = Duration::from_secs(30);
-/// Pause before a notice that could not be told is tried again; it doubles each time.
-pub const NOTIFY_AGAIN: Duration = Duration::from_secs(5);
-/// Longest of these pauses.
-pub const NOTIFY_PAUSE: Duration = Duration::from_secs(600);
-/// For so long it is tried.
-pub const NOTIFY_FOR: Duration = Duration::from_secs(3600);
-/// Longest that each step of sending a mail may take.
-pub const MAIL: Duration = Duration::from_secs(20);
-/// Longest that a webhook may take.
-pub const WEBHOOK: Duration = Duration::from_secs(10);
-/// Bytes of a text of a notice: as JSON and all together they fit in a pipe, so that writing it blocks nobody.
-pub const NOTICE_TEXT: usize = 2048;
+/// The capacity of the notification queue.
+pub const NOTIFY_QUEUE_CAPACITY: usize = 64;
+/// The timeout for the notify command.
+pub const NOTIFY_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before a failed notification is retried. It doubles after each attempt.
+pub const NOTIFY_RETRY_MIN: Duration = Duration::from_secs(5);
+/// The longest delay between retries.
+pub const NOTIFY_RETRY_MAX: Duration = Duration::from_secs(600);
+/// The total time for which a notification is retried.
+pub const NOTIFY_RETRY_WINDOW: Duration = Duration::from_secs(3600);
+/// The timeout for each step of sending an email.
+pub const MAIL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout for a webhook request.
+pub const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum length of each text in a notification, in bytes. The whole JSON object then fits in
+/// a pipe, so writing it never blocks.
+pub const MAX_NOTIFICATION_TEXT_BYTES: usize = 2048;

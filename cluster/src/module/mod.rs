@@ -1,11 +1,14 @@
-//! What a daemon runs for one module: plain threads and processes, no decisions. Decisions are the failover machine's
-//! ([`crate::failover`]), which is told what happened here and says what to do.
+//! The threads and processes that a daemon runs for one module.
 //!
-//! - [`application`]: starts, watches, stops and kills what the module runs;
-//! - [`checks`]: looks at it while it runs;
-//! - [`events`]: the module's log.
+//! This code makes no decisions. It reports events to the failover state machine
+//! ([`crate::failover`]) and executes its actions.
 //!
-//! Nothing here blocks its caller for longer than a lock, and everything is bounded ([`limits`]).
+//! - [`application`] starts, monitors, stops and kills the module's application.
+//! - [`checks`] runs the health checks.
+//! - [`events`] is the module's event log.
+//!
+//! No call blocks for longer than it takes to acquire a lock, and all resources are bounded
+//! ([`limits`]).
 
 pub mod application;
 pub mod checks;
@@ -20,36 +23,36 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-// What scripts, commands and checks are told by their environment.
+// The environment variables of scripts, commands and checks.
 
-/// Of a module on a node; the same for all its scripts.
+/// The environment that all scripts of a module on one node share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment {
     pub module: String,
     pub node: String,
-    /// The other node of a mirror; empty where there is none.
+    /// The other node of a mirror, or empty if there is none.
     pub peer: String,
-    /// What is replicated.
+    /// The replicated directories.
     pub directories: Vec<PathBuf>,
-    /// Addresses that go with the module.
+    /// The module's virtual IP addresses.
     pub virtual_ips: Vec<IpAddr>,
-    /// The module's own, as they are in its file.
+    /// The variables defined in the module's file.
     pub variables: BTreeMap<String, String>,
 }
 
-/// Why something is called now.
+/// The context in which a script or command is called.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallContext {
-    /// State of the module on this node (`ALONE`, `PRIM`, …).
+    /// The current state of the module on this node (`ALONE`, `PRIM`, …).
     pub state: String,
-    /// State that it goes to.
+    /// The target state.
     pub next: String,
-    /// What is done: `start`, `stop`, `restart`, `swap`, `failover`, `check`, …
+    /// The action in progress: `start`, `stop`, `restart`, `swap`, `failover`, `check`, …
     pub action: String,
 }
 
 impl CallContext {
-    /// From the three words.
+    /// Creates a context from the current state, the target state and the action.
     pub fn new(state: &str, next: &str, action: &str) -> CallContext {
         CallContext {
             state: state.to_owned(),
@@ -60,7 +63,8 @@ impl CallContext {
 }
 
 impl Environment {
-    /// Names and values, the module's own first: ours cannot be replaced by them.
+    /// Returns the variables as name and value. The module's variables come first, so they cannot
+    /// override the built-in ones.
     pub fn values(&self, context: &CallContext, force: bool) -> Vec<(String, String)> {
         let mut values: Vec<(String, String)> = self
             .variables
@@ -73,7 +77,7 @@ impl Environment {
             .map(|path| path.display().to_string())
             .collect();
         let addresses: Vec<String> = self.virtual_ips.iter().map(IpAddr::to_string).collect();
-        let own = [
+        let builtin = [
             ("MODULE", self.module.clone()),
             ("NODE", self.node.clone()),
             ("PEER", self.peer.clone()),
@@ -85,7 +89,8 @@ impl Environment {
             ("VIRTUAL_IPS", addresses.join(" ")),
         ];
         values.extend(
-            own.into_iter()
+            builtin
+                .into_iter()
                 .map(|(name, value)| (format!("UNDERSTUDY_{name}"), value)),
         );
         values
@@ -97,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ours_come_last_and_lists_are_joined() {
+    fn builtin_variables_take_precedence_and_lists_are_joined() {
         let environment = Environment {
             module: "db".into(),
             node: "node1".into(),

@@ -1,8 +1,9 @@
-//! What an application says, line by line, into the module's log.
+//! Copies an application's output, line by line, into the module's log.
 //!
-//! It writes to a file, not to a pipe: a daemon that ends breaks no pipe, and one that is away holds nobody up. What was
-//! read is given back as a hole, so the file's blocks stay few and its own holes say what was read: a daemon that comes
-//! back goes on where the other stopped.
+//! The application writes to a file, not to a pipe, so it neither gets SIGPIPE when the daemon
+//! exits nor blocks while the daemon is down. Data that has been read is deallocated by punching a
+//! hole. This keeps the file's disk usage small and records the read position, from which a
+//! restarted daemon resumes.
 
 use super::limits;
 use parking_lot::Mutex;
@@ -17,37 +18,38 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Who says something.
+/// The origin of a line of output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutputSource {
     /// The application or one of its scripts.
     Application,
-    /// This program, about them.
+    /// Understudy itself, reporting on the application.
     Understudy,
 }
 
 /// One line for the module's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutputLine {
-    /// Who.
+    /// The origin of the line.
     pub source: OutputSource,
-    /// What; without an end of line, at most [`limits::LINE`] bytes and a mark.
+    /// The text, without a newline. At most [`limits::MAX_LINE_BYTES`] bytes, plus a truncation
+    /// mark.
     pub text: String,
 }
 
-/// Where lines go. Called from several threads; must not block for long.
+/// The receiver of output lines. It is called from several threads and must not block for long.
 pub type OutputSink = Arc<dyn Fn(OutputLine) + Send + Sync>;
 
-/// Says something about the application.
-pub fn say(log: &OutputSink, text: impl Into<String>) {
+/// Logs a message from Understudy about the application.
+pub fn log_message(log: &OutputSink, text: impl Into<String>) {
     log(OutputLine {
         source: OutputSource::Understudy,
         text: text.into(),
     });
 }
 
-/// Reads a module's output file as long as it exists.
-pub struct Output {
+/// Reads a module's output file in the background until dropped.
+pub struct OutputReader {
     file: File,
     shared: Arc<OutputShared>,
 }
@@ -56,7 +58,7 @@ struct OutputShared {
     file: File,
     log: OutputSink,
     state: Mutex<OutputState>,
-    end: AtomicBool,
+    stop: AtomicBool,
 }
 
 struct OutputState {
@@ -66,17 +68,17 @@ struct OutputState {
     started: Instant,
 }
 
-impl Output {
-    /// Opens the file, which is made if need be, and starts reading what nobody has read yet.
+impl OutputReader {
+    /// Opens the file, creating it if necessary, and starts reading at the first unread byte.
     ///
     /// # Errors
     /// The file cannot be opened.
-    pub fn open(path: &Path, log: OutputSink) -> io::Result<Output> {
+    pub fn open(path: &Path, log: OutputSink) -> io::Result<OutputReader> {
         let mut options = OpenOptions::new();
         options.read(true).append(true).create(true).mode(0o600);
         let file = options.open(path)?;
         let state = OutputState {
-            position: unread(&file)?,
+            position: first_unread_offset(&file)?,
             chunk: vec![0; limits::OUTPUT_CHUNK],
             lines: LineSplitter::default(),
             started: Instant::now(),
@@ -86,23 +88,23 @@ impl Output {
             file: reader,
             log,
             state: Mutex::new(state),
-            end: AtomicBool::new(false),
+            stop: AtomicBool::new(false),
         });
         let worker = shared.clone();
         thread::Builder::new()
             .name("app-output".to_owned())
             .spawn(move || worker.run())?;
-        Ok(Output { file, shared })
+        Ok(OutputReader { file, shared })
     }
 
-    /// For the outputs of what is started.
+    /// Returns the file to use as stdout and stderr of child processes.
     pub fn file(&self) -> &File {
         &self.file
     }
 
-    /// Takes in what is there now: what a process said before its end comes before the end itself.
+    /// Reads the pending output now, so that a process's last lines are logged before its exit.
     pub fn drain(&self) {
-        self.shared.read();
+        self.shared.read_available();
         let mut state = self.shared.state.lock();
         let now = state.started.elapsed();
         state.lines.finish(now, &mut |text| {
@@ -113,25 +115,25 @@ impl Output {
         });
     }
 
-    /// Begins the file anew. For when nothing writes to it.
+    /// Drains and truncates the file. Call this only while no process writes to it.
     pub fn reset(&self) {
         self.drain();
         let mut state = self.shared.state.lock();
-        // A file that stays as it is works as well.
+        // If truncating fails, reading simply continues at the old position.
         if self.file.set_len(0).is_ok() {
             state.position = 0;
         }
     }
 }
 
-impl Drop for Output {
+impl Drop for OutputReader {
     fn drop(&mut self) {
-        self.shared.end.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
     }
 }
 
-/// Where the first byte is that nobody has read; the end if there is none.
-fn unread(file: &File) -> io::Result<u64> {
+/// Returns the offset of the first unread byte, or the file size if there is none.
+fn first_unread_offset(file: &File) -> io::Result<u64> {
     match seek(file, SeekFrom::Data(0)) {
         Ok(position) => Ok(position),
         Err(Errno::NXIO) => Ok(file.metadata()?.len()),
@@ -141,35 +143,36 @@ fn unread(file: &File) -> io::Result<u64> {
 
 impl OutputShared {
     fn run(&self) {
-        let mut nap = limits::OUTPUT_NAP;
-        while !self.end.load(Ordering::Relaxed) {
-            nap = if self.read() {
-                limits::OUTPUT_NAP
+        let mut poll_interval = limits::OUTPUT_POLL_MIN;
+        while !self.stop.load(Ordering::Relaxed) {
+            poll_interval = if self.read_available() {
+                limits::OUTPUT_POLL_MIN
             } else {
-                (nap * 2).min(limits::OUTPUT_NAP_MAX)
+                (poll_interval * 2).min(limits::OUTPUT_POLL_MAX)
             };
-            thread::sleep(nap);
+            thread::sleep(poll_interval);
         }
     }
 
-    /// Whether there was anything.
-    fn read(&self) -> bool {
+    /// Reads the available output. Returns true if there was any.
+    fn read_available(&self) -> bool {
         let mut state = self.state.lock();
         let mut chunk = std::mem::take(&mut state.chunk);
-        let mut any = false;
-        // Bounded: who writes as fast as this reads is heard again after a nap.
-        for _ in 0..limits::OUTPUT_CHUNKS {
+        let mut has_read = false;
+        // The loop is bounded, so that a process that writes as fast as this reads cannot keep it
+        // running.
+        for _ in 0..limits::OUTPUT_CHUNKS_PER_POLL {
             let Ok(read @ 1..) = self.file.read_at(&mut chunk, state.position) else {
                 break;
             };
-            any = true;
-            self.take(&mut state, &chunk[..read]);
+            has_read = true;
+            self.consume(&mut state, &chunk[..read]);
         }
         state.chunk = chunk;
-        any
+        has_read
     }
 
-    fn take(&self, state: &mut OutputState, bytes: &[u8]) {
+    fn consume(&self, state: &mut OutputState, bytes: &[u8]) {
         let now = state.started.elapsed();
         state.lines.feed(now, bytes, &mut |text| {
             (self.log)(OutputLine {
@@ -178,7 +181,8 @@ impl OutputShared {
             })
         });
         let length = bytes.len() as u64;
-        // A file system without holes keeps the blocks: the file is made anew with the next start.
+        // On a file system without hole punching, the blocks stay allocated until the file is
+        // truncated at the next start.
         let _ = fallocate(
             &self.file,
             FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
@@ -189,52 +193,52 @@ impl OutputShared {
     }
 }
 
-/// Cuts bytes into lines, within a length and a rate. What is left out is counted and said.
+/// Splits bytes into lines, limiting their length and rate. Dropped lines are counted and reported.
 #[derive(Debug, Default)]
 pub struct LineSplitter {
     partial: Vec<u8>,
-    cut: bool,
-    spent: f64,
-    last: Duration,
+    truncated: bool,
+    tokens_used: f64,
+    last_refill: Duration,
     dropped: u64,
 }
 
 impl LineSplitter {
-    /// Takes in what came at `now`.
+    /// Processes bytes that arrived at `now`.
     pub fn feed(&mut self, now: Duration, bytes: &[u8], out: &mut dyn FnMut(String)) {
-        // Holes of what was read before are zeros.
+        // Holes punched by an earlier reader are read as zeros.
         let bytes: Vec<u8> = bytes.iter().copied().filter(|&byte| byte != 0).collect();
-        for piece in bytes.split_inclusive(|&byte| byte == b'\n') {
-            let (text, ends) = piece
+        for chunk in bytes.split_inclusive(|&byte| byte == b'\n') {
+            let (text, has_newline) = chunk
                 .strip_suffix(b"\n")
-                .map_or((piece, false), |text| (text, true));
-            let room = limits::LINE - self.partial.len();
-            self.cut |= text.len() > room;
+                .map_or((chunk, false), |text| (text, true));
+            let capacity = limits::MAX_LINE_BYTES - self.partial.len();
+            self.truncated |= text.len() > capacity;
             self.partial
-                .extend_from_slice(&text[..text.len().min(room)]);
-            if ends {
-                self.end(now, out);
+                .extend_from_slice(&text[..text.len().min(capacity)]);
+            if has_newline {
+                self.emit_line(now, out);
             }
         }
     }
 
-    /// A line that was not ended is one all the same: who wrote it is gone.
+    /// Emits an unterminated last line, after its writer has exited.
     pub fn finish(&mut self, now: Duration, out: &mut dyn FnMut(String)) {
         if !self.partial.is_empty() {
-            self.end(now, out);
+            self.emit_line(now, out);
         }
     }
 
-    fn end(&mut self, now: Duration, out: &mut dyn FnMut(String)) {
+    fn emit_line(&mut self, now: Duration, out: &mut dyn FnMut(String)) {
         let bytes = std::mem::take(&mut self.partial);
-        let cut = std::mem::take(&mut self.cut);
-        if !self.allowed(now) {
+        let truncated = std::mem::take(&mut self.truncated);
+        if !self.try_take_token(now) {
             self.dropped += 1;
             return;
         }
         if self.dropped > 0 {
             out(format!(
-                "… {} lines are left out: more than {} each second",
+                "… {} lines omitted: the output exceeded {} lines per second",
                 self.dropped,
                 limits::LINES_PER_SECOND
             ));
@@ -242,20 +246,20 @@ impl LineSplitter {
         }
         let text = String::from_utf8_lossy(&bytes);
         let text = text.trim_end_matches('\r');
-        out(if cut {
+        out(if truncated {
             format!("{text}…")
         } else {
             text.to_owned()
         });
     }
 
-    fn allowed(&mut self, now: Duration) -> bool {
-        let refill =
-            now.saturating_sub(self.last).as_secs_f64() * f64::from(limits::LINES_PER_SECOND);
-        self.last = self.last.max(now);
-        self.spent = (self.spent - refill).max(0.0);
-        let allowed = self.spent + 1.0 <= f64::from(limits::LINE_BURST);
-        self.spent += if allowed { 1.0 } else { 0.0 };
+    fn try_take_token(&mut self, now: Duration) -> bool {
+        let refill = now.saturating_sub(self.last_refill).as_secs_f64()
+            * f64::from(limits::LINES_PER_SECOND);
+        self.last_refill = self.last_refill.max(now);
+        self.tokens_used = (self.tokens_used - refill).max(0.0);
+        let allowed = self.tokens_used + 1.0 <= f64::from(limits::LINE_BURST);
+        self.tokens_used += if allowed { 1.0 } else { 0.0 };
         allowed
     }
 }
@@ -272,30 +276,30 @@ mod tests {
     }
 
     #[test]
-    fn lines_come_whole_however_they_are_cut() {
+    fn lines_are_reassembled_across_chunks() {
         let found = collect(|lines, out| {
-            for piece in ["a", "b\nc\r\n", "", "\n", "\0\0d", "\nrest"] {
-                lines.feed(Duration::ZERO, piece.as_bytes(), out);
+            for chunk in ["a", "b\nc\r\n", "", "\n", "\0\0d", "\nrest"] {
+                lines.feed(Duration::ZERO, chunk.as_bytes(), out);
             }
         });
         assert_eq!(found, ["ab", "c", "", "d"]);
     }
 
     #[test]
-    fn long_lines_are_cut() {
+    fn long_lines_are_truncated() {
         let found = collect(|lines, out| {
             lines.feed(
                 Duration::ZERO,
-                &[vec![b'x'; 3 * limits::LINE], b"\ny\n".to_vec()].concat(),
+                &[vec![b'x'; 3 * limits::MAX_LINE_BYTES], b"\ny\n".to_vec()].concat(),
                 out,
             )
         });
-        assert_eq!(found[0].len(), limits::LINE + "…".len());
+        assert_eq!(found[0].len(), limits::MAX_LINE_BYTES + "…".len());
         assert_eq!(found[1], "y");
     }
 
     #[test]
-    fn too_many_lines_are_counted() {
+    fn excess_lines_are_dropped_and_counted() {
         let found = collect(|lines, out| {
             lines.feed(
                 Duration::ZERO,
@@ -305,12 +309,12 @@ mod tests {
             lines.feed(Duration::from_secs(1), b"y\n", out);
         });
         assert_eq!(found.len(), limits::LINE_BURST as usize + 2);
-        assert!(found[found.len() - 2].starts_with("… 7 lines are left out"));
+        assert!(found[found.len() - 2].starts_with("… 7 lines omitted"));
         assert_eq!(found[found.len() - 1], "y");
     }
 
     #[test]
-    fn who_comes_later_goes_on_where_the_other_stopped() {
+    fn new_reader_resumes_at_previous_position() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("out");
         let seen = Arc::new(Mutex::new(Vec::new()));
@@ -318,16 +322,16 @@ mod tests {
             let seen = seen.clone();
             Arc::new(move |line: OutputLine| seen.lock().push(line.text))
         };
-        let first = Output::open(&path, log.clone()).unwrap();
+        let first = OutputReader::open(&path, log.clone()).unwrap();
         let mut writer = first.file().try_clone().unwrap();
         writer.write_all(b"one\ntwo\n").unwrap();
         first.drain();
-        first.shared.end.store(true, Ordering::Relaxed);
+        first.shared.stop.store(true, Ordering::Relaxed);
         drop(first);
-        // The reader's thread may be in its last round.
-        thread::sleep(limits::OUTPUT_NAP_MAX * 2);
+        // The reader thread may still be in its last iteration.
+        thread::sleep(limits::OUTPUT_POLL_MAX * 2);
         writer.write_all(b"three\n").unwrap();
-        let second = Output::open(&path, log).unwrap();
+        let second = OutputReader::open(&path, log).unwrap();
         second.drain();
         assert_eq!(*seen.lock(), ["one", "two", "three"]);
     }

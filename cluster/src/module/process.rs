@@ -1,11 +1,14 @@
-//! Programs that are started here: each begins as a service of its own would, not as a child of a daemon that is spared by the
-//! kernel; it leads a session, is waited for without a signal handler, and is killed with everything that it started.
+//! Starts, monitors and kills child processes.
 //!
-//! A number of a process may be given to another one. So a process is known by its number *and* its start time, and is
-//! signalled through a descriptor or after a look at both.
+//! Each child starts with the settings of an independent service and does not inherit the daemon's,
+//! such as its protection from the OOM killer. It leads its own session, is waited for without a
+//! signal handler, and is killed together with its descendants.
+//!
+//! PIDs are reused, so a process is identified by its PID *and* its start time. It is signalled
+//! through a pidfd or after both have been checked.
 
 use super::limits;
-use fsrepl::sys::as_service;
+use fsrepl::sys::configure_as_service;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -20,62 +23,63 @@ use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// A process, unmistakably within one boot.
+/// The identity of a process, unique within one boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessIdentity {
-    /// Its number.
+    /// The process ID.
     pub pid: u32,
-    /// When it started, in ticks since boot (field 22 of `/proc/PID/stat`).
+    /// The start time, in clock ticks since boot (field 22 of `/proc/PID/stat`).
     pub start: u64,
 }
 
 impl ProcessIdentity {
-    /// Of the process that has this number now.
-    pub fn of(pid: u32) -> Option<ProcessIdentity> {
-        Stat::read(pid).map(|stat| ProcessIdentity {
+    /// Returns the identity of the process that currently has this PID, if any.
+    pub fn from_pid(pid: u32) -> Option<ProcessIdentity> {
+        ProcessStat::read(pid).map(|stat| ProcessIdentity {
             pid,
             start: stat.start,
         })
     }
 
-    /// It has not ended.
-    pub fn lives(self) -> bool {
-        Stat::read(self.pid).is_some_and(|stat| stat.start == self.start && !stat.over())
+    /// Returns true if the process has not exited.
+    pub fn is_alive(self) -> bool {
+        ProcessStat::read(self.pid)
+            .is_some_and(|stat| stat.start == self.start && !stat.has_exited())
     }
 }
 
-/// What `/proc/PID/stat` says.
+/// Selected fields of `/proc/PID/stat`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stat {
-    /// Its number.
+pub struct ProcessStat {
+    /// The process ID.
     pub pid: u32,
-    /// Its name, at most 15 bytes.
+    /// The command name, at most 15 bytes.
     pub name: String,
-    /// `R`, `S`, `D`, `Z`, …
+    /// The state: `R`, `S`, `D`, `Z`, ...
     pub state: char,
     /// The PID of the parent.
     pub parent: u32,
-    /// Process group.
+    /// The process group ID.
     pub group: u32,
     pub session: u32,
     /// See [`ProcessIdentity::start`].
     pub start: u64,
 }
 
-impl Stat {
-    /// Of a process that is there.
-    pub fn read(pid: u32) -> Option<Stat> {
+impl ProcessStat {
+    /// Reads the fields of a process, or returns `None` if it does not exist.
+    pub fn read(pid: u32) -> Option<ProcessStat> {
         let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        Stat::parse(pid, &String::from_utf8_lossy(&text))
+        ProcessStat::parse(pid, &String::from_utf8_lossy(&text))
     }
 
-    fn parse(pid: u32, text: &str) -> Option<Stat> {
-        // The name may hold blanks and brackets: what follows the last bracket is regular.
+    fn parse(pid: u32, text: &str) -> Option<ProcessStat> {
+        // The name may contain spaces and parentheses, so split at the last closing parenthesis.
         let (head, rest) = text.rsplit_once(')')?;
         let name = head.split_once('(')?.1.to_owned();
         let fields: Vec<&str> = rest.split_whitespace().collect();
         let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
-        Some(Stat {
+        Some(ProcessStat {
             pid,
             name,
             state: fields.first()?.chars().next()?,
@@ -86,42 +90,47 @@ impl Stat {
         })
     }
 
-    /// It has ended, and only waits to be noticed.
-    pub fn over(&self) -> bool {
+    /// Returns true if the process has exited and has not been reaped yet.
+    pub fn has_exited(&self) -> bool {
         matches!(self.state, 'Z' | 'X' | 'x')
     }
 }
 
-/// All processes that are there.
-pub fn all() -> impl Iterator<Item = Stat> {
+/// Iterates over all existing processes.
+pub fn all_processes() -> impl Iterator<Item = ProcessStat> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter_map(Stat::read)
+        .filter_map(ProcessStat::read)
 }
 
-/// What lives of the session and process group that `leader` leads, whether it lives itself or not.
-pub fn session(leader: ProcessIdentity) -> Vec<Stat> {
-    // As long as a session has members its number is not given away; if it was, its new owner began later.
-    if Stat::read(leader.pid).is_some_and(|stat| stat.start != leader.start) {
+/// Returns the live members of the session and process group led by `leader`, even if the leader
+/// has exited.
+pub fn session_members(leader: ProcessIdentity) -> Vec<ProcessStat> {
+    // The kernel does not reuse a PID while its session has members. A different start time
+    // therefore means that the session is gone.
+    if ProcessStat::read(leader.pid).is_some_and(|stat| stat.start != leader.start) {
         return Vec::new();
     }
-    all()
-        .filter(|stat| !stat.over() && (stat.session == leader.pid || stat.group == leader.pid))
+    all_processes()
+        .filter(|stat| {
+            !stat.has_exited() && (stat.session == leader.pid || stat.group == leader.pid)
+        })
         .collect()
 }
 
-/// Sends a signal to everything that lives of the session. What has ended meanwhile is no failure.
+/// Sends a signal to all live members of the session. Processes that have exited in the meantime
+/// are ignored.
 pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
-    let members = session(leader);
+    let members = session_members(leader);
     if members.iter().any(|member| member.group == leader.pid)
-        && let Some(group) = number(leader.pid)
+        && let Some(group) = to_pid(leader.pid)
     {
-        // In one go, so that nothing is born meanwhile and missed.
+        // Signal the group in one call, so that a process forked in the meantime is not missed.
         let _ = kill_process_group(group, signal);
     }
     for member in members.iter().filter(|member| member.group != leader.pid) {
-        signal_one(
+        signal_process(
             ProcessIdentity {
                 pid: member.pid,
                 start: member.start,
@@ -147,8 +156,9 @@ fn kill_tree(leader: ProcessIdentity) {
             signal_session(leader, Signal::STOP);
         }
         stopped = leaders.len();
-        let is_known = |stat: &Stat| leaders.iter().any(|leader| leader.pid == stat.session);
-        let (members, others): (Vec<Stat>, Vec<Stat>) = all().partition(is_known);
+        let is_known = |stat: &ProcessStat| leaders.iter().any(|leader| leader.pid == stat.session);
+        let (members, others): (Vec<ProcessStat>, Vec<ProcessStat>) =
+            all_processes().partition(is_known);
         let children = others.iter().filter(|stat| {
             stat.session == stat.pid && members.iter().any(|member| member.pid == stat.parent)
         });
@@ -165,36 +175,37 @@ fn kill_tree(leader: ProcessIdentity) {
     }
 }
 
-/// Sends a signal to one process if it is still that one.
-pub fn signal_one(process: ProcessIdentity, signal: Signal) {
-    if process.lives()
-        && let Some(pid) = number(process.pid)
+/// Sends a signal to one process, unless it has exited or its PID has been reused.
+pub fn signal_process(process: ProcessIdentity, signal: Signal) {
+    if process.is_alive()
+        && let Some(pid) = to_pid(process.pid)
     {
         let _ = kill_process(pid, signal);
     }
 }
 
-fn number(pid: u32) -> Option<Pid> {
+fn to_pid(pid: u32) -> Option<Pid> {
     Pid::from_raw(i32::try_from(pid).ok()?)
 }
 
-/// What is to be started.
+/// The specification of a command to run.
 #[derive(Clone, Debug, Default)]
-pub struct Plan {
-    /// Program and arguments.
+pub struct CommandSpec {
+    /// The program and its arguments.
     pub command: Vec<OsString>,
-    /// Its environment, beside the few names that are handed on.
+    /// The environment, in addition to the few inherited variables.
     pub environment: Vec<(String, String)>,
-    /// Where it works.
-    pub folder: PathBuf,
+    /// The working directory.
+    pub working_dir: PathBuf,
 }
 
-/// Names of this process' environment that are handed on: a daemon's own (its manager's sockets, its log level) are not.
-const HANDED_ON: [&str; 5] = ["PATH", "HOME", "LANG", "LC_ALL", "TZ"];
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The environment variables that children inherit. The daemon's own variables, such as its service
+/// manager's sockets and its log level, are excluded.
+const INHERITED_VARIABLES: [&str; 5] = ["PATH", "HOME", "LANG", "LC_ALL", "TZ"];
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-impl Plan {
-    /// The program's name, for sentences.
+impl CommandSpec {
+    /// Returns the name of the program, for messages.
     pub fn name(&self) -> String {
         self.command.first().map_or_else(String::new, |program| {
             program.to_string_lossy().into_owned()
@@ -205,14 +216,14 @@ impl Plan {
         let (program, arguments) = self
             .command
             .split_first()
-            .ok_or_else(|| io::Error::other("no program is named"))?;
+            .ok_or_else(|| io::Error::other("the command is empty"))?;
         let mut command = Command::new(program);
         command
             .args(arguments)
-            .current_dir(&self.folder)
+            .current_dir(&self.working_dir)
             .env_clear()
-            .env("PATH", PATH);
-        for name in HANDED_ON {
+            .env("PATH", DEFAULT_PATH);
+        for name in INHERITED_VARIABLES {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
             }
@@ -220,34 +231,41 @@ impl Plan {
         command
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null());
-        as_service(&mut command);
+        configure_as_service(&mut command);
         Ok(command)
     }
 
-    /// Starts it, with both its outputs at `output`.
+    /// Starts the command with stdout and stderr redirected to `output`.
     pub fn spawn(&self, output: &fs::File) -> io::Result<Process> {
         let mut command = self.build()?;
         command
             .stdout(output.try_clone()?)
             .stderr(output.try_clone()?);
-        Process::of(command.spawn()?)
+        Process::from_child(command.spawn()?)
     }
 
-    /// Runs it; an error is why it did not end well within `limit`. `what`: how the error calls it.
-    pub fn must(&self, what: &str, limit: Duration) -> Result<(), String> {
-        let ran = self.run(None, limit)?;
-        match ran.ended {
-            Some(ended) if ended.well() => Ok(()),
-            Some(ended) => Err(format!("{what} {ended}: {}", ran.output.trim())),
-            None => Err(format!("{what} took longer than {limit:?}")),
+    /// Runs the command and returns an error message unless it succeeds within `timeout`. `label`
+    /// names the command in that message.
+    pub fn run_checked(&self, label: &str, timeout: Duration) -> Result<(), String> {
+        let result = self.run(None, timeout)?;
+        match result.exit {
+            Some(exit) if exit.success() => Ok(()),
+            Some(exit) => Err(format!("{label} {exit}: {}", result.output.trim())),
+            None => Err(format!("{label} timed out after {timeout:?}")),
         }
     }
 
-    /// Runs it to its end, at most for `limit`; then it is killed with all that it started. `input` must fit in a pipe.
-    pub fn run(&self, input: Option<&[u8]>, limit: Duration) -> Result<Ran, String> {
-        let fail =
-            |error: io::Error| format!("{} cannot be started: {}", self.name(), words(&error));
-        let (mut said, output) = io::pipe().map_err(fail)?;
+    /// Runs the command to completion. After `timeout`, it is killed together with its descendants.
+    /// `input` must fit in a pipe buffer.
+    pub fn run(&self, input: Option<&[u8]>, timeout: Duration) -> Result<RunOutput, String> {
+        let fail = |error: io::Error| {
+            format!(
+                "failed to start {}: {}",
+                self.name(),
+                describe_spawn_error(&error)
+            )
+        };
+        let (mut reader, output) = io::pipe().map_err(fail)?;
         let mut command = self.build().map_err(fail)?;
         command
             .stdout(output.try_clone().map_err(fail)?)
@@ -256,56 +274,56 @@ impl Plan {
             command.stdin(Stdio::piped());
         }
         let mut child = command.spawn().map_err(fail)?;
-        // The command holds the writing ends of the pipe.
+        // `command` holds the write ends of the pipe, which must be closed here.
         drop(command);
         if let (Some(input), Some(mut pipe)) = (input, child.stdin.take()) {
-            // Who does not read its input is not made to.
+            // The child is not required to read its input.
             let _ = pipe.write_all(input);
         }
-        let mut process = Process::of(child).map_err(fail)?;
-        let (ended, output) = process.listen(&mut said, Instant::now() + limit);
-        if ended.is_none() {
+        let mut process = Process::from_child(child).map_err(fail)?;
+        let (exit, output) = process.collect_output(&mut reader, Instant::now() + timeout);
+        if exit.is_none() {
             kill_tree(process.identity);
             process.wait(None);
         }
-        Ok(Ran { ended, output })
+        Ok(RunOutput { exit, output })
     }
 }
 
-/// What came of a program that was run to its end.
+/// The result of running a command to completion.
 #[derive(Clone, Debug)]
-pub struct Ran {
-    /// How it ended; none: it was killed because it took too long.
-    pub ended: Option<ProcessEnd>,
-    /// The last of what it said.
+pub struct RunOutput {
+    /// How the process exited, or `None` if it timed out and was killed.
+    pub exit: Option<ProcessExit>,
+    /// The end of its combined stdout and stderr.
     pub output: String,
 }
 
-/// How a process ended.
+/// How a process exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProcessEnd {
-    /// As its parent sees it.
+pub enum ProcessExit {
+    /// The exit status of a child process.
     Status(ExitStatus),
-    /// Somebody else is its parent.
-    Unseen,
+    /// The status is unknown because the process is not our child.
+    Unknown,
 }
 
-impl ProcessEnd {
-    /// With status 0.
-    pub fn well(self) -> bool {
-        matches!(self, ProcessEnd::Status(status) if status.success())
+impl ProcessExit {
+    /// Returns true if the process exited with status 0.
+    pub fn success(self) -> bool {
+        matches!(self, ProcessExit::Status(status) if status.success())
     }
 }
 
-impl fmt::Display for ProcessEnd {
+impl fmt::Display for ProcessExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ProcessEnd::Status(status) = self else {
-            return f.write_str("ended");
+        let ProcessExit::Status(status) = self else {
+            return f.write_str("exited");
         };
         match (status.code(), status.signal()) {
             (Some(code), _) => write!(f, "exited with status {code}"),
-            (_, Some(signal)) => write!(f, "died by signal {signal}{}", signal_name(signal)),
-            _ => f.write_str("ended"),
+            (_, Some(signal)) => write!(f, "was killed by signal {signal}{}", signal_name(signal)),
+            _ => f.write_str("exited"),
         }
     }
 }
@@ -329,34 +347,35 @@ fn signal_name(signal: i32) -> &'static str {
     }
 }
 
-/// An error of the system without its number.
-pub fn words(error: &io::Error) -> String {
+/// Describes an error from starting a program, with a hint for the common causes.
+pub fn describe_spawn_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => {
-            "it is not there (neither the program nor what its first line names may be missing)"
-                .to_owned()
+            "the program, or the interpreter in its first line, does not exist".to_owned()
         }
-        io::ErrorKind::PermissionDenied => "it may not be executed (chmod +x)".to_owned(),
+        io::ErrorKind::PermissionDenied => {
+            "permission denied; make it executable (chmod +x)".to_owned()
+        }
         _ => error.to_string(),
     }
 }
 
-/// A process that is watched.
+/// A process that is monitored through a pidfd.
 #[derive(Debug)]
 pub struct Process {
     child: Option<Child>,
     fd: OwnedFd,
-    /// Who it is.
+    /// The identity of the process.
     pub identity: ProcessIdentity,
 }
 
 impl Process {
-    fn of(child: Child) -> io::Result<Process> {
+    fn from_child(child: Child) -> io::Result<Process> {
         let pid = child.id();
         let gone = || io::Error::from(Errno::SRCH);
-        // It is not waited for yet, so nobody else has its number.
-        let fd = pidfd_open(number(pid).ok_or_else(gone)?, PidfdFlags::empty())?;
-        let identity = ProcessIdentity::of(pid).ok_or_else(gone)?;
+        // The child has not been reaped yet, so its PID cannot have been reused.
+        let fd = pidfd_open(to_pid(pid).ok_or_else(gone)?, PidfdFlags::empty())?;
+        let identity = ProcessIdentity::from_pid(pid).ok_or_else(gone)?;
         Ok(Process {
             child: Some(child),
             fd,
@@ -364,21 +383,21 @@ impl Process {
         })
     }
 
-    /// A process that somebody else started, if it still lives.
+    /// Begins monitoring a process that is not our child. Returns `None` if it has exited.
     pub fn adopt(identity: ProcessIdentity) -> Option<Process> {
-        let fd = pidfd_open(number(identity.pid)?, PidfdFlags::empty()).ok()?;
-        identity.lives().then_some(Process {
+        let fd = pidfd_open(to_pid(identity.pid)?, PidfdFlags::empty()).ok()?;
+        identity.is_alive().then_some(Process {
             child: None,
             fd,
             identity,
         })
     }
 
-    /// Waits for its end, at most until `until`; none: it still runs.
-    pub fn wait(&mut self, until: Option<Instant>) -> Option<ProcessEnd> {
+    /// Waits until the process exits or `deadline` passes. Returns `None` if it is still running.
+    pub fn wait(&mut self, deadline: Option<Instant>) -> Option<ProcessExit> {
         loop {
             let mut ready = [PollFd::new(&self.fd, PollFlags::IN)];
-            if let Some(0) = poll_until(&mut ready, until) {
+            if let Some(0) = poll_until(&mut ready, deadline) {
                 return None;
             }
             if !ready[0].revents().is_empty() {
@@ -387,22 +406,25 @@ impl Process {
         }
     }
 
-    fn reap(&mut self) -> ProcessEnd {
+    fn reap(&mut self) -> ProcessExit {
         let Some(child) = &mut self.child else {
-            return ProcessEnd::Unseen;
+            return ProcessExit::Unknown;
         };
-        child.wait().map_or(ProcessEnd::Unseen, ProcessEnd::Status)
+        child
+            .wait()
+            .map_or(ProcessExit::Unknown, ProcessExit::Status)
     }
 
-    /// Keeps the last of what comes from `pipe` until the process ends. Others may go on holding the other end.
-    fn listen(
+    /// Collects the end of the output from `pipe` until the process exits. It does not wait for end
+    /// of file, because descendants may still hold the write end.
+    fn collect_output(
         &mut self,
         pipe: &mut io::PipeReader,
-        until: Instant,
-    ) -> (Option<ProcessEnd>, String) {
-        let mut said = OutputTail::default();
+        deadline: Instant,
+    ) -> (Option<ProcessExit>, String) {
+        let mut tail = OutputTail::default();
         let mut open = true;
-        let ended = loop {
+        let exit = loop {
             let mut ready = [
                 PollFd::new(&self.fd, PollFlags::IN),
                 PollFd::new(&*pipe, PollFlags::IN),
@@ -412,47 +434,50 @@ impl Process {
             } else {
                 &mut ready[..1]
             };
-            if let Some(0) = poll_until(watched, Some(until)) {
+            if let Some(0) = poll_until(watched, Some(deadline)) {
                 break None;
             }
-            let (over, readable) = (
+            let (exited, readable) = (
                 !ready[0].revents().is_empty(),
                 open && !ready[1].revents().is_empty(),
             );
             if readable {
-                open = said.take(pipe);
+                open = tail.read_from(pipe);
             }
-            // What it said before it ended is in the pipe by now.
-            if over && !(readable && open && Instant::now() < until) {
+            // Everything that the process wrote before exiting is in the pipe by now, so drain it
+            // first.
+            if exited && !(readable && open && Instant::now() < deadline) {
                 break Some(self.reap());
             }
         };
-        (ended, said.text())
+        (exit, tail.text())
     }
 }
 
-/// None: interrupted or refused, look again; `Some(0)`: time is over.
-fn poll_until(fds: &mut [PollFd<'_>], until: Option<Instant>) -> Option<usize> {
-    let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-    let left = left.and_then(|left| rustix::event::Timespec::try_from(left).ok());
-    poll(fds, left.as_ref()).ok()
+/// Polls `fds` until `deadline`. Returns `Some(0)` on timeout, and `None` if the call was
+/// interrupted or failed and should be repeated.
+fn poll_until(fds: &mut [PollFd<'_>], deadline: Option<Instant>) -> Option<usize> {
+    let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+    let remaining =
+        remaining.and_then(|remaining| rustix::event::Timespec::try_from(remaining).ok());
+    poll(fds, remaining.as_ref()).ok()
 }
 
-/// The end of what a program says.
+/// A buffer for the last bytes of a program's output.
 #[derive(Debug, Default)]
 struct OutputTail {
     bytes: Vec<u8>,
 }
 
 impl OutputTail {
-    /// Reads what is there; `false` at the end.
-    fn take(&mut self, pipe: &mut io::PipeReader) -> bool {
+    /// Reads the available data. Returns false at end of file.
+    fn read_from(&mut self, pipe: &mut io::PipeReader) -> bool {
         let mut chunk = [0; 4096];
         let Ok(read @ 1..) = pipe.read(&mut chunk) else {
             return false;
         };
         self.bytes.extend_from_slice(&chunk[..read]);
-        let surplus = self.bytes.len().saturating_sub(limits::SAID);
+        let surplus = self.bytes.len().saturating_sub(limits::OUTPUT_TAIL_BYTES);
         self.bytes.drain(..surplus);
         true
     }
@@ -462,8 +487,9 @@ impl OutputTail {
     }
 }
 
-/// The end of a text, as one line of bounded length.
-pub fn shortened(text: &str, most: usize) -> String {
+/// Returns the end of `text` as a single line of at most `max_bytes`, plus an ellipsis if it was
+/// truncated.
+pub fn summarize_output(text: &str, max_bytes: usize) -> String {
     let line = text
         .split(['\n', '\r'])
         .map(str::trim)
@@ -474,10 +500,10 @@ pub fn shortened(text: &str, most: usize) -> String {
         .chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect();
-    if clean.len() <= most {
+    if clean.len() <= max_bytes {
         return clean;
     }
-    let from = (clean.len() - most..=clean.len())
+    let from = (clean.len() - max_bytes..=clean.len())
         .find(|&at| clean.is_char_boundary(at))
         .unwrap_or(clean.len());
     format!("…{}", &clean[from..])
@@ -487,11 +513,11 @@ pub fn shortened(text: &str, most: usize) -> String {
 mod tests {
     use super::*;
 
-    fn shell(script: &str) -> Plan {
-        Plan {
+    fn shell(script: &str) -> CommandSpec {
+        CommandSpec {
             command: ["sh", "-c", script].map(OsString::from).into(),
             environment: Vec::new(),
-            folder: "/".into(),
+            working_dir: "/".into(),
         }
     }
 
@@ -501,15 +527,15 @@ mod tests {
     fn a_timeout_kills_descendants_in_other_sessions() {
         let temp = tempfile::tempdir().unwrap();
         let script = "setsid sh -c 'setsid sleep 600 & echo $! $$ > pids; wait' & wait";
-        let plan = Plan {
-            folder: temp.path().into(),
+        let spec = CommandSpec {
+            working_dir: temp.path().into(),
             ..shell(script)
         };
         let pids = (1..10).find_map(|seconds| {
             assert!(
-                plan.run(None, Duration::from_secs(seconds))
+                spec.run(None, Duration::from_secs(seconds))
                     .unwrap()
-                    .ended
+                    .exit
                     .is_none()
             );
             fs::read_to_string(temp.path().join("pids"))
@@ -517,14 +543,16 @@ mod tests {
                 .filter(|pids| !pids.is_empty())
         });
         for pid in pids.unwrap().split_whitespace() {
-            wait_for(|| Stat::read(pid.parse().unwrap()).is_none_or(|stat| stat.over()));
+            wait_for(|| {
+                ProcessStat::read(pid.parse().unwrap()).is_none_or(|stat| stat.has_exited())
+            });
         }
     }
 
     #[test]
-    fn a_name_with_brackets_and_blanks() {
+    fn stat_parses_name_with_parentheses_and_spaces() {
         let line = "7 (a) b) c) S 1 5 6 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 99 1 2";
-        let stat = Stat::parse(7, line).unwrap();
+        let stat = ProcessStat::parse(7, line).unwrap();
         assert_eq!(
             (
                 stat.name.as_str(),
@@ -535,36 +563,47 @@ mod tests {
             ),
             ("a) b) c", 'S', 5, 6, 99)
         );
-        assert_eq!(Stat::parse(7, "7 (cut"), None);
+        assert_eq!(ProcessStat::parse(7, "7 (cut"), None);
     }
 
     #[test]
-    fn ends_are_told_in_words() {
+    fn exit_status_is_described() {
         let end = |script: &str| {
             shell(script)
                 .run(None, LONG)
                 .unwrap()
-                .ended
+                .exit
                 .unwrap()
                 .to_string()
         };
         assert_eq!(end("exit 3"), "exited with status 3");
-        assert_eq!(end("kill -9 $$"), "died by signal 9 (SIGKILL)");
-        assert!(shell("true").run(None, LONG).unwrap().ended.unwrap().well());
+        assert_eq!(end("kill -9 $$"), "was killed by signal 9 (SIGKILL)");
+        assert!(
+            shell("true")
+                .run(None, LONG)
+                .unwrap()
+                .exit
+                .unwrap()
+                .success()
+        );
     }
 
     #[test]
-    fn what_is_said_is_kept_from_its_end() {
-        let ran =
+    fn only_end_of_output_is_retained() {
+        let result =
             shell("i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done; echo last >&2")
                 .run(None, LONG)
                 .unwrap();
-        assert!(ran.output.ends_with("line 1999\nlast"), "{}", ran.output);
-        assert!(ran.output.len() <= limits::SAID);
+        assert!(
+            result.output.ends_with("line 1999\nlast"),
+            "{}",
+            result.output
+        );
+        assert!(result.output.len() <= limits::OUTPUT_TAIL_BYTES);
     }
 
     #[test]
-    fn input_is_given_and_need_not_be_read() {
+    fn input_is_passed_and_may_be_ignored() {
         assert_eq!(
             shell("cat").run(Some(b"hello"), LONG).unwrap().output,
             "hello"
@@ -573,80 +612,83 @@ mod tests {
             shell("exit 0")
                 .run(Some(&[b'x'; 4096]), LONG)
                 .unwrap()
-                .ended
+                .exit
                 .unwrap()
-                .well()
+                .success()
         );
     }
 
     #[test]
-    fn a_background_process_does_not_keep_the_pipe_waiting() {
-        let ran = shell("sleep 1000 & echo $!").run(None, LONG).unwrap();
-        assert!(ran.ended.unwrap().well());
-        let pid = ran.output.parse().unwrap();
-        signal_one(ProcessIdentity::of(pid).unwrap(), Signal::KILL);
+    fn background_process_holding_pipe_does_not_block() {
+        let result = shell("sleep 1000 & echo $!").run(None, LONG).unwrap();
+        assert!(result.exit.unwrap().success());
+        let pid = result.output.parse().unwrap();
+        signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     }
 
     #[test]
-    fn what_hangs_is_killed_with_its_grandchildren() {
+    fn timeout_kills_process_and_descendants() {
         let script = "sleep 1000 & (sleep 1000 & echo $!; wait) & sleep 1000";
-        let ran = shell(script).run(None, Duration::from_secs(4)).unwrap();
-        assert_eq!(ran.ended, None);
-        let grandchild: u32 = ran.output.trim().parse().unwrap();
-        wait_for(|| Stat::read(grandchild).is_none_or(|stat| stat.over()));
+        let result = shell(script).run(None, Duration::from_secs(4)).unwrap();
+        assert_eq!(result.exit, None);
+        let grandchild: u32 = result.output.trim().parse().unwrap();
+        wait_for(|| ProcessStat::read(grandchild).is_none_or(|stat| stat.has_exited()));
     }
 
     #[test]
-    fn a_program_that_is_not_there() {
-        let plan = Plan {
+    fn missing_program_is_an_error() {
+        let spec = CommandSpec {
             command: vec!["/nowhere/at/all".into()],
-            folder: "/".into(),
-            ..Plan::default()
+            working_dir: "/".into(),
+            ..CommandSpec::default()
         };
         assert!(
-            plan.run(None, LONG)
+            spec.run(None, LONG)
                 .unwrap_err()
-                .contains("/nowhere/at/all cannot be started")
+                .contains("failed to start /nowhere/at/all")
         );
     }
 
     #[test]
-    fn the_daemons_own_environment_is_not_handed_on() {
-        let said = shell("env").run(None, LONG).unwrap().output;
-        assert!(said.contains("PATH=") && !said.contains("CARGO"), "{said}");
+    fn daemon_environment_is_not_inherited() {
+        let captured = shell("env").run(None, LONG).unwrap().output;
+        assert!(
+            captured.contains("PATH=") && !captured.contains("CARGO"),
+            "{captured}"
+        );
     }
 
-    /// Under memory pressure the kernel killed everybody else before the application, which had the daemon's protection. In a
-    /// process of its own, which has what a daemon's unit may set, and more.
+    /// Regression test: the application inherited the daemon's OOM protection, so under memory
+    /// pressure the kernel killed all other processes first. The test reruns itself in a subprocess
+    /// that has the settings which a daemon's unit may set, and more.
     #[test]
-    fn what_the_daemon_is_like_is_not_handed_on() {
+    fn daemon_process_settings_are_not_inherited() {
         testbed::require_root();
         const INSIDE: &str = "UNDERSTUDY_TEST_ODD";
-        let look = "cat /proc/self/limits /proc/self/status; ls -l /proc/self/fd; env; echo oom $(cat /proc/self/oom_score_adj); \
+        let inspect_script = "cat /proc/self/limits /proc/self/status; ls -l /proc/self/fd; env; echo oom $(cat /proc/self/oom_score_adj); \
                     echo umask $(umask); echo nice $(nice); echo slack $(cat /proc/$$/timerslack_ns); echo io $(ionice -p $$)";
         if std::env::var_os(INSIDE).is_some() {
-            fsrepl::sys::patient(Duration::from_millis(5));
+            fsrepl::sys::set_timer_slack(Duration::from_millis(5));
             let temp = tempfile::tempdir().unwrap();
-            let said = fs::File::create_new(temp.path().join("said")).unwrap();
-            shell(look).spawn(&said).unwrap().wait(None);
+            let captured = fs::File::create_new(temp.path().join("said")).unwrap();
+            shell(inspect_script).spawn(&captured).unwrap().wait(None);
             #[expect(
                 clippy::print_stdout,
-                reason = "read by the test that started this one"
+                reason = "the parent test process reads this output"
             )]
             return println!("{}", fs::read_to_string(temp.path().join("said")).unwrap());
         }
-        let odd = "trap '' HUP INT USR1; umask 077; ulimit -c unlimited; ulimit -Sn 777; ulimit -Ss 4096; ulimit -l 64; echo 700 > /proc/self/oom_score_adj; \
-                   exec 7< /dev/zero; exec nice -n 5 ionice -c 3 \"$0\" --exact module::process::tests::what_the_daemon_is_like_is_not_handed_on --nocapture";
+        let wrapper_script = "trap '' HUP INT USR1; umask 077; ulimit -c unlimited; ulimit -Sn 777; ulimit -Ss 4096; ulimit -l 64; echo 700 > /proc/self/oom_score_adj; exec 7< /dev/zero; exec nice -n 5 ionice -c 3 \"$0\" --exact module::process::tests::daemon_process_settings_are_not_inherited --nocapture";
         let test = std::env::current_exe().unwrap();
         let output = Command::new("sh")
-            .args(["-c", odd])
+            .args(["-c", wrapper_script])
             .arg(test)
             .env(INSIDE, "1")
             .env("NOTIFY_SOCKET", "/run/x")
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let lines: Vec<Vec<&str>> = said
+        let captured = String::from_utf8_lossy(&output.stdout).into_owned();
+        let lines: Vec<Vec<&str>> = captured
             .lines()
             .map(|line| line.split_whitespace().collect())
             .collect();
@@ -654,15 +696,15 @@ mod tests {
             let words: Vec<&str> = text.split(' ').collect();
             assert!(
                 lines.iter().any(|line| line.starts_with(&words)),
-                "no {text:?} in {said}"
+                "no {text:?} in {captured}"
             );
         };
-        // Who may not lower it keeps what it has.
-        let may = rustix::thread::capabilities(None)
+        // Without CAP_SYS_RESOURCE, these values cannot be reset and stay inherited.
+        let has_capability = rustix::thread::capabilities(None)
             .unwrap()
             .effective
             .contains(rustix::thread::CapabilitySet::SYS_RESOURCE);
-        if may {
+        if has_capability {
             ["oom 0", "nice 0", "Max locked memory 8388608 8388608"]
                 .into_iter()
                 .for_each(has);
@@ -680,37 +722,41 @@ mod tests {
             .into_iter()
             .for_each(has);
         assert!(
-            !said.contains("/dev/zero")
-                && !said.contains("NOTIFY_SOCKET")
-                && !said.contains("idle"),
-            "{said}"
+            !captured.contains("/dev/zero")
+                && !captured.contains("NOTIFY_SOCKET")
+                && !captured.contains("idle"),
+            "{captured}"
         );
     }
 
     #[test]
-    fn a_number_that_was_given_away_is_nobody() {
-        let own = ProcessIdentity::of(std::process::id()).unwrap();
-        assert!(own.lives());
+    fn reused_pid_does_not_match_identity() {
+        let current = ProcessIdentity::from_pid(std::process::id()).unwrap();
+        assert!(current.is_alive());
         let other = ProcessIdentity {
-            start: own.start + 1,
-            ..own
+            start: current.start + 1,
+            ..current
         };
-        assert!(!other.lives() && session(other).is_empty() && Process::adopt(other).is_none());
+        assert!(
+            !other.is_alive()
+                && session_members(other).is_empty()
+                && Process::adopt(other).is_none()
+        );
     }
 
     #[test]
-    fn texts_become_one_short_line() {
-        assert_eq!(shortened("a\n\n b\t\n", 100), "a / b");
+    fn output_is_summarized_as_one_short_line() {
+        assert_eq!(summarize_output("a\n\n b\t\n", 100), "a / b");
         assert_eq!(
-            shortened(&"ä".repeat(100), 11),
+            summarize_output(&"ä".repeat(100), 11),
             format!("…{}", "ä".repeat(5))
         );
     }
 
-    fn wait_for(what: impl Fn() -> bool) {
+    fn wait_for(condition: impl Fn() -> bool) {
         let end = Instant::now() + LONG;
-        while !what() {
-            assert!(Instant::now() < end, "did not happen");
+        while !condition() {
+            assert!(Instant::now() < end, "timed out waiting for the condition");
             std::thread::sleep(Duration::from_millis(5));
         }
     }

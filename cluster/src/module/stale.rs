@@ -5,8 +5,8 @@
 //! therefore starts an application on a new mount only after it has seen that no instance exists
 //! (ADR 65).
 
-use super::checks::{Setup, probe::probe};
-use super::process::{Plan, shortened};
+use super::checks::{CheckContext, probe::probe};
+use super::process::{CommandSpec, summarize_output};
 use super::systemd::Systemd;
 use super::{CallContext, limits};
 use crate::config::{Application, Check, CheckKind, FailurePolicy, Launch};
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 pub struct Inspector {
     pub application: Application,
     pub checks: Vec<Check>,
-    pub setup: Setup,
+    pub context: CheckContext,
 }
 
 /// A systemd unit that belongs to the application.
@@ -99,7 +99,7 @@ impl Inspector {
         if let Launch::Unit(unit) = &self.application.launch {
             names.push(unit.clone());
         }
-        let units = match &self.setup.systemd {
+        let units = match &self.context.systemd {
             Some(systemd) => resolve_units(systemd, &names).map_err(StaleError::Inspection)?,
             None => Vec::new(),
         };
@@ -112,7 +112,7 @@ impl Inspector {
     /// overwrite the replica with stale data.
     ///
     /// # Errors
-    /// The inspection failed, or an instance is still running after [`limits::STALE_EXIT`].
+    /// The inspection failed, or an instance is still running after [`limits::STALE_EXIT_TIMEOUT`].
     pub fn evict(&self, report: impl Fn(&str)) -> Result<(), StaleError> {
         let mut found = self.inspect()?;
         if found.is_running() {
@@ -141,8 +141,8 @@ impl Inspector {
     }
 
     fn wait_for_exit(&self) -> Result<Findings, StaleError> {
-        let deadline = Instant::now() + limits::STALE_EXIT;
-        let mut pause = limits::LOOK;
+        let deadline = Instant::now() + limits::STALE_EXIT_TIMEOUT;
+        let mut pause = limits::PROCESS_POLL_MIN;
         loop {
             let found = self.inspect()?;
             if !found.is_running() {
@@ -152,44 +152,50 @@ impl Inspector {
                 return Err(StaleError::Survived(found.to_string()));
             }
             std::thread::sleep(pause);
-            pause = (pause * 2).min(limits::LOOK_MAX);
+            pause = (pause * 2).min(limits::PROCESS_POLL_MAX);
         }
     }
 
     fn run_probe(&self, script: &Path) -> Result<String, StaleError> {
-        let plan = self.script(script, "probe", false);
-        capture(&plan, limits::PROBE_SCRIPT).map_err(StaleError::Inspection)
+        let spec = self.script_command(script, "probe", false);
+        capture(&spec, limits::PROBE_SCRIPT_TIMEOUT).map_err(StaleError::Inspection)
     }
 
     /// Runs the stop script with force. The next inspection decides whether it worked.
     fn force_stop(&self) {
         if let Launch::Scripts { stop, .. } = &self.application.launch
-            && let Err(err) = capture(&self.script(stop, "stop", true), limits::FORCE)
+            && let Err(err) = capture(
+                &self.script_command(stop, "stop", true),
+                limits::FORCE_STOP_TIMEOUT,
+            )
         {
-            let module = &self.setup.environment.module;
+            let module = &self.context.environment.module;
             tracing::warn!(module, err, "failed to stop a stale instance");
         }
     }
 
-    fn script(&self, script: &Path, action: &str, force: bool) -> Plan {
+    fn script_command(&self, script: &Path, action: &str, force: bool) -> CommandSpec {
         let context = CallContext {
             action: action.to_owned(),
-            ..(self.setup.context)()
+            ..(self.context.context)()
         };
-        Plan {
-            command: vec![self.setup.folder.join(script).into_os_string()],
-            environment: self.setup.environment.values(&context, force),
-            folder: self.setup.folder.clone(),
+        CommandSpec {
+            command: vec![self.context.directory.join(script).into_os_string()],
+            environment: self.context.environment.values(&context, force),
+            working_dir: self.context.directory.clone(),
         }
     }
 
     /// Applies `verb` to each unit. Failures are normal: a socket, for example, has no process.
     fn systemctl<'a>(&self, verb: &[&str], units: impl Iterator<Item = &'a str>) {
-        let Some(systemd) = &self.setup.systemd else {
+        let Some(systemd) = &self.context.systemd else {
             return;
         };
         for unit in units {
-            if let Err(err) = capture(&command(systemd.control(verb, unit)), limits::UNIT_ANSWER) {
+            if let Err(err) = capture(
+                &command(systemd.systemctl_command(verb, unit)),
+                limits::SYSTEMD_TIMEOUT,
+            ) {
                 tracing::debug!(unit, err, "systemctl failed");
             }
         }
@@ -197,7 +203,7 @@ impl Inspector {
 
     /// Returns the units of a module that was created from `mirror` before it had a probe script.
     fn units_of_mirror_template(&self) -> Vec<String> {
-        let variables = &self.setup.environment.variables;
+        let variables = &self.context.environment.variables;
         ["APP_UNIT", "APP_TRIGGERS"]
             .into_iter()
             .filter_map(|name| variables.get(name))
@@ -217,8 +223,8 @@ impl Inspector {
         let results: Vec<String> = self
             .checks
             .iter()
-            .filter_map(|check| local_check(check, &self.setup.environment.virtual_ips))
-            .map(|kind| probe(&kind, limits::STALE_CHECK, &self.setup).ok())
+            .filter_map(|check| local_check(check, &self.context.environment.virtual_ips))
+            .map(|kind| probe(&kind, limits::STALE_CHECK_TIMEOUT, &self.context).ok())
             .collect::<Option<_>>()?;
         (!results.is_empty()).then(|| results.join(", "))
     }
@@ -254,7 +260,9 @@ fn parse_probe(output: &str) -> (Vec<String>, Vec<String>) {
     for line in output.lines().map(str::trim) {
         match line.split_once(' ') {
             Some(("unit", name)) => units.push(name.trim().to_owned()),
-            Some(("running", text)) => instances.push(shortened(text, limits::SHOWN)),
+            Some(("running", text)) => {
+                instances.push(summarize_output(text, limits::OUTPUT_SUMMARY_BYTES))
+            }
             None if line == "running" => instances.push("reported by the probe".to_owned()),
             _ => {}
         }
@@ -266,8 +274,9 @@ fn parse_probe(output: &str) -> (Vec<String>, Vec<String>) {
 /// is part of `postgresql.service`.
 fn resolve_units(systemd: &Systemd, names: &[String]) -> Result<Vec<Unit>, String> {
     let query = |name: &str| {
-        let show = systemd.control(&["show", "--property=Id,ActiveState,ConsistsOf"], name);
-        let output = capture(&command(show), limits::UNIT_ANSWER)?;
+        let show =
+            systemd.systemctl_command(&["show", "--property=Id,ActiveState,ConsistsOf"], name);
+        let output = capture(&command(show), limits::SYSTEMD_TIMEOUT)?;
         parse_unit(&output).ok_or_else(|| format!("systemctl reported no state for {name}"))
     };
     let mut units = Vec::new();
@@ -303,24 +312,24 @@ fn parse_unit(output: &str) -> Option<(Unit, Vec<String>)> {
     Some((Unit { name, state }, parts))
 }
 
-fn command(command: Vec<OsString>) -> Plan {
-    Plan {
+fn command(command: Vec<OsString>) -> CommandSpec {
+    CommandSpec {
         command,
-        folder: "/".into(),
-        ..Plan::default()
+        working_dir: "/".into(),
+        ..CommandSpec::default()
     }
 }
 
-/// Runs `plan` and returns its output if it exits with 0 within `limit`.
-fn capture(plan: &Plan, limit: Duration) -> Result<String, String> {
-    let ran = plan.run(None, limit)?;
-    match ran.ended {
-        Some(end) if end.well() => Ok(ran.output),
-        Some(end) => {
-            let output = shortened(&ran.output, limits::SHOWN);
-            Err(format!("{} {end}: {output}", plan.name()))
+/// Runs `spec` and returns its output if it exits with 0 within `timeout`.
+fn capture(spec: &CommandSpec, timeout: Duration) -> Result<String, String> {
+    let result = spec.run(None, timeout)?;
+    match result.exit {
+        Some(exit_status) if exit_status.success() => Ok(result.output),
+        Some(exit_status) => {
+            let output = summarize_output(&result.output, limits::OUTPUT_SUMMARY_BYTES);
+            Err(format!("{} {exit_status}: {output}", spec.name()))
         }
-        None => Err(format!("{} timed out after {limit:?}", plan.name())),
+        None => Err(format!("{} timed out after {timeout:?}", spec.name())),
     }
 }
 

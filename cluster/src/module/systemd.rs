@@ -1,29 +1,29 @@
-//! systemd, where it runs: units are started and asked by `systemctl`, and applications and engines get scopes of their own, so
-//! that the end of the daemon's unit is not their end.
+//! Integration with systemd. Units are controlled and queried with `systemctl`. Applications and
+//! engines run in their own scopes, so that they survive a stop of the daemon's unit.
 //!
-//! When the system goes down, systemd stops all units at once unless they are ordered, and begins none that is not part of that.
-//! So every scope is `Before` the daemon's unit, which means that it is stopped *after* it, and what is called while something
-//! stops (stop scripts) gets none.
+//! At system shutdown, systemd stops all units in parallel unless they are ordered, and refuses to
+//! start new ones. Every scope is therefore ordered `Before` the daemon's unit, which means that it
+//! is stopped *after* it. Programs that run during a stop, such as stop scripts, get no scope.
 
 use super::limits;
-use super::process::{Plan, Ran, shortened};
+use super::process::{CommandSpec, RunOutput, summarize_output};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// It is there when systemd is the init of this machine or container.
-const RUNS: &str = "/run/systemd/system";
-/// Where the scopes of applications are.
-const APPLICATIONS: &str = "understudy-applications.slice";
-/// Where those of engines are.
-const ENGINES: &str = "understudy-engines.slice";
-const DAEMON: &str = "understudy.service";
-/// Who is asked for a scope: service, object, interface.
-const MANAGER: &str =
+/// A directory that exists if systemd is the init system of this machine or container.
+const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
+/// The slice for the scopes of applications.
+const APPLICATIONS_SLICE: &str = "understudy-applications.slice";
+/// The slice for the scopes of engines.
+const ENGINES_SLICE: &str = "understudy-engines.slice";
+const DAEMON_UNIT: &str = "understudy.service";
+/// The D-Bus service, object and interface of systemd's manager.
+const DBUS_MANAGER: &str =
     "org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager";
 
-/// The programs by which systemd is told and asked.
+/// The paths of the programs used to control and query systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Systemd {
     pub systemctl: PathBuf,
@@ -32,150 +32,156 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// Of this machine, if systemd runs here.
+    /// Returns the default programs, or `None` if systemd is not running on this machine.
     pub fn detect() -> Option<Systemd> {
-        let here = Path::new(RUNS).is_dir();
-        here.then(|| Systemd {
+        let is_running = Path::new(SYSTEMD_RUNTIME_DIR).is_dir();
+        is_running.then(|| Systemd {
             systemctl: "systemctl".into(),
             systemd_run: "systemd-run".into(),
             busctl: "busctl".into(),
         })
     }
 
-    /// `systemctl VERB… UNIT`
-    pub fn control(&self, verb: &[&str], unit: &str) -> Vec<OsString> {
+    /// Returns the command line `systemctl VERB... UNIT`.
+    pub fn systemctl_command(&self, verb: &[&str], unit: &str) -> Vec<OsString> {
         let mut command = vec![
             self.systemctl.clone().into_os_string(),
             "--no-ask-password".into(),
         ];
         command.extend(verb.iter().map(OsString::from));
-        // A unit's name may begin with a dash.
+        // A unit name may begin with a dash.
         command.extend(["--".into(), unit.into()]);
         command
     }
 
-    /// The `command` that starts an application, in the application's scope. It keeps its process number: systemd-run becomes
-    /// the program.
-    pub fn scoped(&self, module: &str, command: Vec<OsString>) -> Vec<OsString> {
-        let mut words: Vec<OsString> = vec![self.systemd_run.clone().into_os_string()];
-        words.extend(["--scope", "--quiet", "--collect", "--no-ask-password"].map(OsString::from));
-        words.push(format!("--slice={APPLICATIONS}").into());
-        words.push(format!("--property=Before={DAEMON}").into());
-        words.push(format!("--unit={}", scope(module)).into());
-        words.push("--".into());
-        words.extend(command);
-        words
+    /// Wraps `command` so that it runs in the application's scope. The PID does not change, because
+    /// `systemd-run` executes the program in its own process.
+    pub fn scoped_command(&self, module: &str, command: Vec<OsString>) -> Vec<OsString> {
+        let mut arguments: Vec<OsString> = vec![self.systemd_run.clone().into_os_string()];
+        arguments
+            .extend(["--scope", "--quiet", "--collect", "--no-ask-password"].map(OsString::from));
+        arguments.push(format!("--slice={APPLICATIONS_SLICE}").into());
+        arguments.push(format!("--property=Before={DAEMON_UNIT}").into());
+        arguments.push(format!("--unit={}", scope_name(module)).into());
+        arguments.push("--".into());
+        arguments.extend(command);
+        arguments
     }
 
-    /// Moves the engines of a module that run in the daemon's unit to a scope of their own. They run already: no failover waits
-    /// for systemd. Where it refuses, they go on where they are, and only the next daemon's start complains of them.
-    pub fn move_out(&self, module: &str, engines: &[u32]) -> Result<(), String> {
-        let here = |pid: &str| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
-        let (own, engines) = (here("self"), engines.iter().map(u32::to_string));
+    /// Moves the module's engines from the daemon's unit into their own scope.
+    ///
+    /// The engines are already running, so a failover never waits for systemd. If systemd refuses,
+    /// they keep running in the daemon's unit, and the only effect is a warning at the daemon's
+    /// next start.
+    pub fn move_engines_to_scope(&self, module: &str, engines: &[u32]) -> Result<(), String> {
+        let cgroup_of = |pid: &str| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
+        let (daemon_cgroup, engines) = (cgroup_of("self"), engines.iter().map(u32::to_string));
         let engines: Vec<String> = engines
-            .filter(|pid| own.is_some() && here(pid) == own)
+            .filter(|pid| daemon_cgroup.is_some() && cgroup_of(pid) == daemon_cgroup)
             .collect();
         let Some(first) = engines.first() else {
             return Ok(());
         };
-        // Applications are stopped before what they write to.
+        // Applications must be stopped before the engines to which they write.
         let scope = format!(
-            "understudy-{module}-engine-{first}.scope fail 4 Slice s {ENGINES} CollectMode s inactive-or-failed"
+            "understudy-{module}-engine-{first}.scope fail 4 Slice s {ENGINES_SLICE} CollectMode s inactive-or-failed"
         );
-        let order = format!(
-            "Before as 2 {DAEMON} {APPLICATIONS} PIDs au {} {} 0",
+        let ordering = format!(
+            "Before as 2 {DAEMON_UNIT} {APPLICATIONS_SLICE} PIDs au {} {} 0",
             engines.len(),
             engines.join(" ")
         );
-        let words = [
+        let arguments = [
             "call",
-            MANAGER,
+            DBUS_MANAGER,
             "StartTransientUnit ssa(sv)a(sa(sv))",
             &scope,
-            &order,
+            &ordering,
         ]
         .join(" ");
         let mut command = vec![self.busctl.clone().into_os_string()];
-        command.extend(words.split(' ').map(OsString::from));
-        Plan {
+        command.extend(arguments.split(' ').map(OsString::from));
+        CommandSpec {
             command,
-            folder: "/".into(),
-            ..Plan::default()
+            working_dir: "/".into(),
+            ..CommandSpec::default()
         }
-        .must("busctl", limits::UNIT_ANSWER)
+        .run_checked("busctl", limits::SYSTEMD_TIMEOUT)
     }
 
-    /// Kills what is left in the scope of what was started, if anything is: processes that left their session as well.
+    /// Kills all processes that remain in the application's scope, including those that have left
+    /// their session.
     pub fn kill_scope(&self, module: &str) {
-        let command = self.control(&["kill", "--signal=SIGKILL"], &scope(module));
-        // There is no such scope any more in most cases, and that is a failure to systemctl.
-        let _ = Plan {
+        let command = self.systemctl_command(&["kill", "--signal=SIGKILL"], &scope_name(module));
+        // Usually the scope no longer exists, which `systemctl` reports as a failure.
+        let _ = CommandSpec {
             command,
-            folder: "/".into(),
-            ..Plan::default()
+            working_dir: "/".into(),
+            ..CommandSpec::default()
         }
-        .run(None, limits::UNIT_ANSWER);
+        .run(None, limits::SYSTEMD_TIMEOUT);
     }
 
-    /// The machine is being switched off or started anew.
-    pub fn goes_down(&self) -> bool {
+    /// Returns true if the machine is shutting down or rebooting.
+    pub fn is_shutting_down(&self) -> bool {
         let command = vec![
             self.systemctl.clone().into_os_string(),
             "is-system-running".into(),
         ];
-        let ran = Plan {
+        let result = CommandSpec {
             command,
-            folder: "/".into(),
-            ..Plan::default()
+            working_dir: "/".into(),
+            ..CommandSpec::default()
         }
-        .run(None, limits::UNIT_ANSWER);
-        ran.is_ok_and(|ran| ran.output.trim() == "stopping")
+        .run(None, limits::SYSTEMD_TIMEOUT);
+        result.is_ok_and(|result| result.output.trim() == "stopping")
     }
 
-    /// How a unit stands.
-    pub fn ask(&self, unit: &str, limit: Duration) -> Result<UnitState, String> {
-        let command = self.control(
+    /// Queries the state of a unit.
+    pub fn unit_state(&self, unit: &str, timeout: Duration) -> Result<UnitState, String> {
+        let command = self.systemctl_command(
             &["show", "--property=LoadState,ActiveState,SubState,Result"],
             unit,
         );
-        let ran = Plan {
+        let result = CommandSpec {
             command,
-            folder: "/".into(),
-            ..Plan::default()
+            working_dir: "/".into(),
+            ..CommandSpec::default()
         }
-        .run(None, limit)?;
-        match &ran {
-            Ran {
-                ended: Some(end), ..
-            } if end.well() => UnitState::parse(&ran.output).ok_or_else(|| odd(unit, &ran.output)),
-            Ran {
-                ended: Some(end),
+        .run(None, timeout)?;
+        match &result {
+            RunOutput {
+                exit: Some(end), ..
+            } if end.success() => UnitState::parse(&result.output)
+                .ok_or_else(|| unexpected_output(unit, &result.output)),
+            RunOutput {
+                exit: Some(end),
                 output,
             } => Err(format!(
                 "systemctl show {unit} {end}: {}",
-                shortened(output, limits::SHOWN)
+                summarize_output(output, limits::OUTPUT_SUMMARY_BYTES)
             )),
-            Ran { ended: None, .. } => Err(format!(
-                "systemd does not answer about {unit} within {}",
-                humantime::format_duration(limit)
+            RunOutput { exit: None, .. } => Err(format!(
+                "the systemd query for {unit} timed out after {}",
+                humantime::format_duration(timeout)
             )),
         }
     }
 }
 
-fn odd(unit: &str, output: &str) -> String {
+fn unexpected_output(unit: &str, output: &str) -> String {
     format!(
-        "systemctl says of {unit} what is not understood: {}",
-        shortened(output, limits::SHOWN)
+        "unexpected output from systemctl for {unit}: {}",
+        summarize_output(output, limits::OUTPUT_SUMMARY_BYTES)
     )
 }
 
-/// The scope of what a module starts.
-fn scope(module: &str) -> String {
+/// Returns the name of the scope for a module's application.
+fn scope_name(module: &str) -> String {
     format!("understudy-{module}.scope")
 }
 
-/// How a unit stands, in systemd's words.
+/// The state of a unit, as reported by systemd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnitState {
     /// `loaded`, `not-found`, `masked`, …
@@ -203,18 +209,18 @@ impl UnitState {
         (!state.active.is_empty()).then_some(state)
     }
 
-    /// It runs.
-    pub fn up(&self) -> bool {
+    /// Returns true if the unit is running.
+    pub fn is_running(&self) -> bool {
         matches!(self.active.as_str(), "active" | "reloading" | "refreshing")
     }
 
-    /// It has ended; on the way is neither up nor over.
-    pub fn over(&self) -> bool {
+    /// Returns true if the unit has stopped. A unit in transition is neither running nor stopped.
+    pub fn is_stopped(&self) -> bool {
         matches!(self.active.as_str(), "inactive" | "failed" | "maintenance")
     }
 
-    /// For a sentence.
-    pub fn words(&self) -> String {
+    /// Describes the state as a predicate that follows the unit's name in a message.
+    pub fn describe(&self) -> String {
         match (self.load.as_str(), self.result.as_str()) {
             ("not-found", _) => "is unknown to systemd".to_owned(),
             (_, "" | "success") => format!("is {} ({})", self.active, self.sub),
@@ -228,18 +234,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read() {
+    fn unit_state_is_parsed() {
         let up = UnitState::parse(
             "LoadState=loaded\nActiveState=active\nSubState=running\nResult=success\n",
         )
         .unwrap();
-        assert!(up.up() && !up.over());
-        assert_eq!(up.words(), "is active (running)");
+        assert!(up.is_running() && !up.is_stopped());
+        assert_eq!(up.describe(), "is active (running)");
         let failed =
             UnitState::parse("Result=exit-code\nActiveState=failed\nSubState=failed\nNew=1")
                 .unwrap();
-        assert!(failed.over() && !failed.up());
-        assert_eq!(failed.words(), "is failed (failed, exit-code)");
+        assert!(failed.is_stopped() && !failed.is_running());
+        assert_eq!(failed.describe(), "is failed (failed, exit-code)");
         assert_eq!(UnitState::parse("nonsense"), None);
     }
 }

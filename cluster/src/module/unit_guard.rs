@@ -4,9 +4,9 @@
 //! mount table, so it holds at boot and while the daemon is stopped (ADR 65).
 
 use super::limits;
-use super::process::Plan;
+use super::process::CommandSpec;
 use super::systemd::Systemd;
-use fsrepl::node::mounts::FUSE_KIND;
+use fsrepl::node::mounts::FUSE_FS_TYPE;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -105,15 +105,15 @@ impl DropIns {
     /// # Errors
     /// `systemctl` failed or timed out.
     pub fn reload(&self) -> Result<(), String> {
-        let plan = Plan {
+        let plan = CommandSpec {
             command: vec![
                 self.systemd.systemctl.clone().into(),
                 "daemon-reload".into(),
             ],
-            folder: "/".into(),
-            ..Plan::default()
+            working_dir: "/".into(),
+            ..CommandSpec::default()
         };
-        plan.must("systemctl daemon-reload", limits::UNIT_ANSWER)
+        plan.run_checked("systemctl daemon-reload", limits::SYSTEMD_TIMEOUT)
     }
 
     /// Returns the module name and path of every drop-in.
@@ -156,7 +156,7 @@ fn render(module: &str, path: &Path, directories: &[PathBuf]) -> String {
 ExecCondition=+/bin/sh -c 'PATH=/usr/sbin:/usr/bin:/sbin:/bin; \
     [ -e "$$1" ] || exit 0; shift; \
     for directory; do \
-        findmnt --task 1 --types {FUSE_KIND} --mountpoint "$$directory" > /dev/null; \
+        findmnt --task 1 --types {FUSE_FS_TYPE} --mountpoint "$$directory" > /dev/null; \
         [ $$? = 1 ] || continue; \
         echo "understudy: start refused: this node is not the primary of module {module}."; \
         echo "On a secondary, the service would serve stale data from $$directory."; \

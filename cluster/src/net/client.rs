@@ -1,14 +1,16 @@
-//! Asking another node: connections to one other end over several networks, kept open and shared by many threads.
+//! The RPC client: a pool of connections to one remote side over several networks, shared by many
+//! threads.
 //!
-//! A call has a connection for itself, so a slow answer holds nobody else up and a late one meets nobody: after a time out the
-//! connection is closed. A request is sent once. Whether a connection that has been silent for a while still carries is asked
-//! before a request is entrusted to it, not found out with it.
+//! Each call has exclusive use of a connection, so a slow response delays no other call. After a
+//! timeout the connection is closed, so a late response cannot be mismatched. A request is sent at
+//! most once. A connection that has been idle is therefore probed before it is used.
 //!
-//! Of several addresses each is tried a little later than the one before it, or as soon as that one has failed. The first success wins.
+//! With several addresses, each attempt starts shortly after the previous one, or as soon as that
+//! one fails. The first success wins, as in Happy Eyeballs (RFC 8305).
 
 use super::message::Preface;
-use super::secure::{MessageKind, Secure, SecureError};
-use super::{Identity, Keys, Message, Serials, limits};
+use super::secure::{MessageKind, SecureConnection, SecureError};
+use super::{Message, NodeIdentity, Serials, SharedKeys, limits};
 use crate::NodeId;
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl::wire::{Channel, HandshakeError};
@@ -19,77 +21,83 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Asks one node, over all networks. Many threads may share it.
+/// A client for one node over all its networks. It may be shared between threads.
 pub struct Client {
-    line: Line,
+    pool: ConnectionPool,
 }
 
 impl Client {
-    /// `peer`: who is expected at `addresses`, which are in order of networks; none for any node of the cluster.
+    /// Creates a client. `addresses` are in network order. `peer` is the node expected there, or
+    /// `None` to accept any node of the cluster.
     pub fn new(
-        me: Identity,
+        me: NodeIdentity,
         peer: Option<NodeId>,
         addresses: Vec<SocketAddr>,
-        keys: Keys,
+        keys: SharedKeys,
     ) -> Client {
-        Client::among(me, peer, addresses, keys, Serials::default())
+        Client::with_serials(me, peer, addresses, keys, Serials::default())
     }
 
-    /// The same, who knows which servers were replaced: none of those is taken for the node.
-    pub fn among(
-        me: Identity,
+    /// Like [`Client::new`], but rejects servers that have been replaced according to `serials`.
+    pub fn with_serials(
+        me: NodeIdentity,
         peer: Option<NodeId>,
         addresses: Vec<SocketAddr>,
-        keys: Keys,
+        keys: SharedKeys,
         serials: Serials,
     ) -> Client {
         Client {
-            line: Line::new(LinePurpose::Control { me, peer, serials }, addresses, keys),
+            pool: ConnectionPool::new(PoolPurpose::Control { me, peer, serials }, addresses, keys),
         }
     }
 
-    /// Asks, and waits for the answer at most `timeout`. The request is sent once at most: see [`CallError`] for what is known afterwards.
+    /// Sends a request and waits at most `timeout` for the response.
+    ///
+    /// The request is sent at most once. [`CallError`] indicates whether it may have been executed.
     pub fn call(&self, request: &[u8], timeout: Duration) -> Result<Vec<u8>, CallError> {
-        self.line.call(request, timeout)
+        self.pool.call(request, timeout)
     }
 
-    /// The same in messages. That the other node could not do it is an answer as well: [`Message::Error`].
-    pub fn ask(&self, message: &Message, timeout: Duration) -> Result<Message, CallError> {
-        let answer = self.call(&message.encode(), timeout)?;
-        Message::decode(&answer).map_err(|why| CallError::Malformed(why.to_string()))
+    /// Like [`Client::call`], with typed messages. A failure on the remote node is returned as `Ok`
+    /// with [`Message::Error`].
+    pub fn request(&self, message: &Message, timeout: Duration) -> Result<Message, CallError> {
+        let response = self.call(&message.encode(), timeout)?;
+        Message::decode(&response).map_err(|err| CallError::Malformed(err.to_string()))
     }
 
     /// Checks that the node's daemon responds on an authenticated connection within `timeout`.
     pub fn ping(&self, timeout: Duration) -> Result<(), CallError> {
         let kinds = (MessageKind::Ping, MessageKind::Pong);
-        self.line.round_trip(kinds, &[], timeout).map(drop)
+        self.pool.round_trip(kinds, &[], timeout).map(drop)
     }
 
-    /// Where the node is looked for.
+    /// Returns the node's addresses.
     pub fn addresses(&self) -> &[SocketAddr] {
-        self.line.addresses()
+        self.pool.addresses()
     }
 
-    /// Closes connections that are not in use.
-    pub fn hang_up(&self) {
-        self.line.hang_up();
+    /// Closes all idle connections.
+    pub fn close_idle(&self) {
+        self.pool.close_idle();
     }
 }
 
-/// A connection to the engine of `module` on the node with these addresses (in order of networks), fit for the handshake of engines.
-/// That somebody answers there is found out by that handshake only.
+/// Connects to the engine of `module` on the node with these addresses, given in network order.
+///
+/// The stream is ready for the engine handshake. Only that handshake shows whether an engine is
+/// listening.
 ///
 /// # Errors
-/// Of the last address, when none can be reached within [`limits::CONNECT_TIMEOUT`].
+/// Returns the last error if no address can be reached within [`limits::CONNECT_TIMEOUT`].
 pub fn connect_replication(addresses: &[SocketAddr], module: &str) -> io::Result<TcpStream> {
     let preface = Preface::Replication {
         module: module.to_owned(),
     };
     preface.encode()?;
     let attempt = move |address: &SocketAddr, deadline: Instant| -> io::Result<TcpStream> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let stream = TcpStream::connect_timeout(address, left.max(Duration::from_millis(1)))?;
-        super::tune(&stream)?;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let stream = TcpStream::connect_timeout(address, remaining.max(Duration::from_millis(1)))?;
+        super::configure_stream(&stream)?;
         Ok(stream)
     };
     let deadline = Instant::now() + limits::CONNECT_TIMEOUT;
@@ -102,33 +110,39 @@ pub fn connect_replication(addresses: &[SocketAddr], module: &str) -> io::Result
             Some((at, error)) => {
                 io::Error::new(error.kind(), format!("{}: {error}", addresses[at]))
             }
-            None => io::Error::new(io::ErrorKind::TimedOut, "no address answered in time"),
+            None => io::Error::new(
+                io::ErrorKind::TimedOut,
+                "connecting timed out on all addresses",
+            ),
         }),
     }
 }
 
-/// Why there is no answer.
+/// The reason why a call returned no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// No connection came about: the request was not sent. With the reason for each address.
+    /// No connection could be established, so the request was not sent. The text gives the reason
+    /// for each address.
     #[error("not reachable: {0}")]
     Unreachable(String),
-    /// The other end does not want us: the request was not sent.
+    /// The handshake was refused, so the request was not sent.
     #[error("refused: {0}")]
     Refused(String),
-    /// The request was sent, at least in part, and no answer came in time. It may have been carried out.
-    #[error("no answer in time; whether the request was carried out is not known")]
+    /// The request was at least partly sent, but no response arrived in time. It may have been
+    /// executed.
+    #[error("timed out waiting for the response; the request may or may not have been executed")]
     Timeout,
-    /// The request was sent, at least in part, and the connection ended. It may have been carried out.
+    /// The request was at least partly sent, and then the connection closed. It may have been
+    /// executed.
     #[error(
-        "the connection ended before the answer: {0}; whether the request was carried out is not known"
+        "the connection closed before the response: {0}; the request may or may not have been executed"
     )]
     Interrupted(String),
-    /// More than a message may be.
-    #[error("a request of {0} bytes is too long: at most {most}", most = limits::MESSAGE)]
+    /// The request exceeds the message size limit.
+    #[error("the request is too long: {0} bytes, limit {most}", most = limits::MAX_MESSAGE_BYTES)]
     TooLong(usize),
-    /// The answer is none of this protocol.
-    #[error("the answer cannot be understood: {0}")]
+    /// The response could not be decoded.
+    #[error("invalid response: {0}")]
     Malformed(String),
 }
 
@@ -144,7 +158,7 @@ impl CallError {
         addresses: &[SocketAddr],
         failed: Vec<(usize, HandshakeError)>,
     ) -> CallError {
-        // Who was reached and said no is worth more than who was not reached.
+        // A refusal is more informative than a connection failure, so report it first.
         let refusal = failed.iter().find_map(|(at, error)| match error {
             HandshakeError::Timeout
             | HandshakeError::Closed
@@ -155,74 +169,78 @@ impl CallError {
         if let Some(refusal) = refusal {
             return CallError::Refused(refusal);
         }
-        let told = addresses.iter().enumerate().map(|(at, address)| {
+        let reasons = addresses.iter().enumerate().map(|(at, address)| {
             match failed.iter().find(|(which, _)| *which == at) {
                 Some((_, HandshakeError::Io(error))) => format!("{address}: {error}"),
                 Some((_, error)) => format!("{address}: {error}"),
-                None => format!("{address}: no answer in time"),
+                None => format!("{address}: timed out"),
             }
         });
-        CallError::Unreachable(told.collect::<Vec<_>>().join("; "))
+        CallError::Unreachable(reasons.collect::<Vec<_>>().join("; "))
     }
 }
 
-/// What is spoken, and with whom.
+/// The protocol and the remote side of a connection pool.
 #[derive(Clone, Debug)]
-pub enum LinePurpose {
+pub enum PoolPurpose {
     /// Requests to a daemon.
     Control {
-        /// Who asks.
-        me: Identity,
-        /// Who is expected to answer; none: any node of the cluster.
+        /// The local identity.
+        me: NodeIdentity,
+        /// The expected node, or `None` for any node of the cluster.
         peer: Option<NodeId>,
-        /// Servers that do not count.
+        /// The serial numbers with which replaced servers are rejected.
         serials: Serials,
     },
-    /// Votes.
+    /// Requests to the witness.
     Witness,
 }
 
-/// One other end.
-pub struct Line {
-    purpose: LinePurpose,
-    keys: Keys,
+/// A pool of connections to one remote side.
+pub struct ConnectionPool {
+    purpose: PoolPurpose,
+    keys: SharedKeys,
     addresses: Vec<SocketAddr>,
-    /// The address that answered last: tried first.
-    best: AtomicUsize,
-    idle: Mutex<Vec<Idle>>,
-    number: AtomicU64,
+    /// The index of the address that succeeded last, which is tried first.
+    preferred: AtomicUsize,
+    idle: Mutex<Vec<IdleConnection>>,
+    next_request_id: AtomicU64,
 }
 
-struct Idle {
-    secure: Secure,
-    heard: Instant,
+struct IdleConnection {
+    secure: SecureConnection,
+    last_used: Instant,
 }
 
-impl Line {
-    /// Nothing is connected before the first call.
-    pub fn new(purpose: LinePurpose, addresses: Vec<SocketAddr>, keys: Keys) -> Line {
-        Line {
+impl ConnectionPool {
+    /// Creates an empty pool. Connections are opened on demand.
+    pub fn new(
+        purpose: PoolPurpose,
+        addresses: Vec<SocketAddr>,
+        keys: SharedKeys,
+    ) -> ConnectionPool {
+        ConnectionPool {
             purpose,
             keys,
             addresses,
-            best: AtomicUsize::new(0),
+            preferred: AtomicUsize::new(0),
             idle: Mutex::default(),
-            number: AtomicU64::new(1),
+            next_request_id: AtomicU64::new(1),
         }
     }
 
-    /// Where the other end is looked for, in order of networks.
+    /// Returns the remote addresses in network order.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and waits at most `timeout` for the response.
     pub fn call(&self, request: &[u8], timeout: Duration) -> Result<Vec<u8>, CallError> {
-        if request.len() > limits::MESSAGE {
+        if request.len() > limits::MAX_MESSAGE_BYTES {
             return Err(CallError::TooLong(request.len()));
         }
         self.round_trip(
-            (MessageKind::Request, MessageKind::Answer),
+            (MessageKind::Request, MessageKind::Response),
             request,
             timeout,
         )
@@ -235,80 +253,85 @@ impl Line {
         timeout: Duration,
     ) -> Result<Vec<u8>, CallError> {
         let deadline = Instant::now() + timeout;
-        let mut secure = match self.kept(deadline) {
+        let mut secure = match self.take_idle(deadline) {
             Some(secure) => secure,
             None => self.connect(deadline)?,
         };
-        let number = self.number.fetch_add(1, Ordering::Relaxed);
-        let answer = exchange(&mut secure, kinds, number, request, deadline)?;
-        self.keep(secure);
-        Ok(answer)
+        let next_request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let response = exchange(&mut secure, kinds, next_request_id, request, deadline)?;
+        self.return_idle(secure);
+        Ok(response)
     }
 
-    /// Closes what is open.
-    pub fn hang_up(&self) {
+    /// Closes all idle connections.
+    pub fn close_idle(&self) {
         self.idle.lock().clear();
     }
 
-    /// A connection of before that still carries.
-    fn kept(&self, deadline: Instant) -> Option<Secure> {
+    /// Takes an idle connection that still works, if there is one.
+    fn take_idle(&self, deadline: Instant) -> Option<SecureConnection> {
         loop {
-            let Idle { mut secure, heard } = self.idle.lock().pop()?;
-            let silent = heard.elapsed();
-            if silent >= limits::CLIENT_IDLE || !secure.quiet() {
+            let IdleConnection {
+                mut secure,
+                last_used,
+            } = self.idle.lock().pop()?;
+            let idle_for = last_used.elapsed();
+            if idle_for >= limits::CLIENT_IDLE_TIMEOUT || !secure.is_idle() {
                 continue;
             }
-            if silent < limits::TRUSTED {
+            if idle_for < limits::PROBE_AFTER_IDLE {
                 return Some(secure);
             }
-            let number = self.number.fetch_add(1, Ordering::Relaxed);
-            // With one network only there is nothing better to do than to wait for it, but some time must be left to connect anew.
-            let patience =
-                limits::PROBE.min(deadline.saturating_duration_since(Instant::now()) / 3);
+            let next_request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+            // Use only part of the remaining time for the probe, so that there is time left to
+            // reconnect.
+            let probe_timeout =
+                limits::PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 3);
             if exchange(
                 &mut secure,
                 (MessageKind::Ping, MessageKind::Pong),
-                number,
+                next_request_id,
                 &[],
-                Instant::now() + patience,
+                Instant::now() + probe_timeout,
             )
             .is_ok()
             {
                 return Some(secure);
             }
-            // What does not carry here does not carry on the others either, as a rule.
-            self.hang_up();
+            // If this connection is dead, the other idle ones usually are too.
+            self.close_idle();
         }
     }
 
-    fn keep(&self, secure: Secure) {
+    fn return_idle(&self, secure: SecureConnection) {
         let mut idle = self.idle.lock();
         if idle.len() >= limits::IDLE_CONNECTIONS {
             idle.remove(0);
         }
-        idle.push(Idle {
+        idle.push(IdleConnection {
             secure,
-            heard: Instant::now(),
+            last_used: Instant::now(),
         });
     }
 
-    fn connect(&self, deadline: Instant) -> Result<Secure, CallError> {
+    fn connect(&self, deadline: Instant) -> Result<SecureConnection, CallError> {
         if self.addresses.is_empty() {
             return Err(CallError::Unreachable("no address is known".into()));
         }
-        let best = self
-            .best
+        let preferred = self
+            .preferred
             .load(Ordering::Relaxed)
             .min(self.addresses.len() - 1);
         let mut order: Vec<usize> = (0..self.addresses.len()).collect();
-        order[..=best].rotate_right(1);
+        order[..=preferred].rotate_right(1);
         let candidates: Vec<SocketAddr> = order.iter().map(|&at| self.addresses[at]).collect();
         let (purpose, keys) = (self.purpose.clone(), self.keys.clone());
-        let attempt =
-            move |address: &SocketAddr, deadline| open(&purpose, &keys, *address, deadline);
+        let attempt = move |address: &SocketAddr, deadline| {
+            open_connection(&purpose, &keys, *address, deadline)
+        };
         match first_connected(&candidates, limits::HEAD_START, deadline, attempt) {
-            Ok((won, secure)) => {
-                self.best.store(order[won], Ordering::Relaxed);
+            Ok((winner, secure)) => {
+                self.preferred.store(order[winner], Ordering::Relaxed);
                 Ok(secure)
             }
             Err(failed) => Err(CallError::unreachable(&candidates, failed)),
@@ -316,60 +339,60 @@ impl Line {
     }
 }
 
-/// One question on a connection; whatever goes wrong, the connection is of no use afterwards.
+/// Performs one request and response. After any error, the connection is unusable.
 fn exchange(
-    secure: &mut Secure,
-    (ask, expected): (MessageKind, MessageKind),
+    secure: &mut SecureConnection,
+    (request_kind, expected): (MessageKind, MessageKind),
     number: u64,
     bytes: &[u8],
     deadline: Instant,
 ) -> Result<Vec<u8>, CallError> {
     secure
-        .send(ask, number, bytes, deadline)
+        .send(request_kind, number, bytes, deadline)
         .map_err(CallError::interrupted)?;
-    let answer = secure.recv(deadline).map_err(CallError::interrupted)?;
-    if (answer.kind, answer.number) == (expected, number) {
-        Ok(answer.bytes)
+    let response = secure.recv(deadline).map_err(CallError::interrupted)?;
+    if (response.kind, response.number) == (expected, number) {
+        Ok(response.bytes)
     } else {
         Err(CallError::interrupted(SecureError::Malformed(
-            "an answer to another question",
+            "the response does not match the request",
         )))
     }
 }
 
-fn open(
-    purpose: &LinePurpose,
-    keys: &Keys,
+fn open_connection(
+    purpose: &PoolPurpose,
+    keys: &SharedKeys,
     address: SocketAddr,
     deadline: Instant,
-) -> Result<Secure, HandshakeError> {
-    let left = deadline.saturating_duration_since(Instant::now());
-    if left.is_zero() {
+) -> Result<SecureConnection, HandshakeError> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    if remaining.is_zero() {
         return Err(HandshakeError::Timeout);
     }
-    let stream = TcpStream::connect_timeout(&address, left)?;
+    let stream = TcpStream::connect_timeout(&address, remaining)?;
     let deadline = deadline.min(Instant::now() + limits::HANDSHAKE_TIMEOUT);
     match purpose {
-        LinePurpose::Witness => {
-            Ok(Secure::connect(stream, &keys.auth(), Channel::Witness, &[], deadline)?.0)
+        PoolPurpose::Witness => {
+            Ok(SecureConnection::connect(stream, &keys.auth(), Channel::Witness, &[], deadline)?.0)
         }
-        LinePurpose::Control { me, peer, serials } => {
+        PoolPurpose::Control { me, peer, serials } => {
             Preface::Control.write(&stream, limits::PREFACE_TIMEOUT)?;
-            let (secure, hello) = Secure::connect(
+            let (secure, hello) = SecureConnection::connect(
                 stream,
                 &keys.auth(),
                 Channel::Control,
                 &me.encode(),
                 deadline,
             )?;
-            let other = Identity::decode(&hello)
-                .ok_or(HandshakeError::Malformed("its hello cannot be read"))?;
-            if let Some(objection) = me.objection(&other, serials) {
-                return Err(HandshakeError::Refusing(objection));
+            let other =
+                NodeIdentity::decode(&hello).ok_or(HandshakeError::Malformed("invalid hello"))?;
+            if let Some(reason) = me.refusal_reason(&other, serials) {
+                return Err(HandshakeError::Refusing(reason));
             }
             match peer {
                 Some(peer) if other.node != Some(*peer) => Err(HandshakeError::Refusing(format!(
-                    "{address} is answered by node {}, and cluster.toml gives this address to another one",
+                    "node {} responded at {address}, but cluster.toml assigns this address to another node",
                     other.name
                 ))),
                 _ => Ok(secure),
@@ -378,11 +401,14 @@ fn open(
     }
 }
 
-/// What became of one attempt: which, and its outcome.
-type Arrived<T, E> = (usize, Result<T, E>);
+/// The index of a connection attempt and its outcome.
+type AttemptResult<T, E> = (usize, Result<T, E>);
 
-/// The first success and its place in `candidates`, or all failures that are known at the deadline. `attempt` gets the deadline and must
-/// keep it: each runs in a thread of its own, which is not waited for.
+/// Races staggered connection attempts. Returns the first success with its index in `candidates`,
+/// or all failures known at the deadline.
+///
+/// `attempt` must honour the deadline that it is given, because each attempt runs on a detached
+/// thread.
 pub fn first_connected<A, T, E>(
     candidates: &[A],
     head_start: Duration,
@@ -395,7 +421,7 @@ where
     E: Send + From<std::io::Error> + 'static,
 {
     let attempt = Arc::new(attempt);
-    let (tell, hear) = bounded::<Arrived<T, E>>(candidates.len());
+    let (sender, receiver) = bounded::<AttemptResult<T, E>>(candidates.len());
     let (mut started, mut failed) = (0, Vec::new());
     let mut next_start = Instant::now();
     while failed.len() < candidates.len() {
@@ -404,17 +430,17 @@ where
             break;
         }
         if started < candidates.len() && (now >= next_start || failed.len() == started) {
-            let (index, candidate, attempt, tell) = (
+            let (index, candidate, attempt, sender) = (
                 started,
                 candidates[started].clone(),
                 attempt.clone(),
-                tell.clone(),
+                sender.clone(),
             );
             started += 1;
             next_start = now + head_start;
             let run = move || {
-                // Nobody listens any more when another one has won.
-                let _ = tell.send((index, attempt(&candidate, deadline)));
+                // The receiver is gone if another attempt has already won.
+                let _ = sender.send((index, attempt(&candidate, deadline)));
             };
             if let Err(error) = std::thread::Builder::new()
                 .name("connect".into())
@@ -429,8 +455,8 @@ where
         } else {
             deadline
         };
-        match hear.recv_timeout(until.saturating_duration_since(now)) {
-            Ok((index, Ok(won))) => return Ok((index, won)),
+        match receiver.recv_timeout(until.saturating_duration_since(now)) {
+            Ok((index, Ok(winner))) => return Ok((index, winner)),
             Ok((index, Err(error))) => failed.push((index, error)),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
@@ -446,25 +472,25 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(600);
 
-    fn far() -> Instant {
+    fn far_deadline() -> Instant {
         Instant::now() + LONG
     }
 
     #[test]
-    fn a_failure_starts_the_next_one_at_once_and_a_slow_one_does_not_hold_it_up() {
-        let won = first_connected(&["bad", "good"], LONG, far(), |name, _| {
+    fn failed_or_slow_attempt_does_not_delay_the_next() {
+        let winner = first_connected(&["bad", "good"], LONG, far_deadline(), |name, _| {
             if *name == "good" {
                 Ok(7)
             } else {
                 Err(io::Error::other("bad"))
             }
         });
-        assert_eq!(won.expect("the second one"), (1, 7));
+        assert_eq!(winner.expect("the second candidate succeeds"), (1, 7));
         let (release, held) = bounded::<()>(0);
-        let won = first_connected(
+        let winner = first_connected(
             &["slow", "good"],
             Duration::from_millis(1),
-            far(),
+            far_deadline(),
             move |name, _| {
                 if *name == "slow" {
                     let _ = held.recv();
@@ -472,22 +498,22 @@ mod tests {
                 Ok::<_, io::Error>(*name)
             },
         );
-        assert_eq!(won.expect("the second one"), (1, "good"));
+        assert_eq!(winner.expect("the second candidate succeeds"), (1, "good"));
         drop(release);
     }
 
     #[test]
-    fn all_failures_are_told_and_the_deadline_holds() {
-        let lost = first_connected(&[1, 2, 3], LONG, far(), |number, _| {
+    fn all_failures_are_returned_and_deadline_is_honoured() {
+        let failures = first_connected(&[1, 2, 3], LONG, far_deadline(), |number, _| {
             Err::<(), _>(io::Error::other(number.to_string()))
         })
         .expect_err("none");
         assert_eq!(
-            lost.iter().map(|(index, _)| *index).collect::<Vec<_>>(),
+            failures.iter().map(|(index, _)| *index).collect::<Vec<_>>(),
             [0, 1, 2]
         );
         let past = first_connected(&[1], LONG, Instant::now(), |_, _| Ok::<_, io::Error>(()))
-            .expect_err("too late");
+            .expect_err("the deadline has passed");
         assert!(past.is_empty());
     }
 }

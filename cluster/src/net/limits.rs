@@ -1,76 +1,80 @@
-//! Every bound of what travels between nodes, in one place.
+//! All size limits and timeouts of the communication between nodes.
 
 use std::time::Duration;
 
-/// Bytes of one message. A status of a hundred modules takes some hundred KiB.
-pub const MESSAGE: usize = 4 * 1024 * 1024;
-/// Bytes of a message in one frame.
-pub const PART: usize = 128 * 1024;
-/// Receive buffer that a connection starts with; there are many, and most say little.
+/// Maximum bytes per message. The status of a hundred modules takes a few hundred KiB.
+pub const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum message bytes per frame.
+pub const MAX_PART_BYTES: usize = 128 * 1024;
+/// The initial receive buffer size. It is small because there are many connections, most with
+/// little traffic.
 pub const RECEIVE_BUFFER: usize = 8 * 1024;
-/// Bytes of a name of a module, node or cluster.
-pub const NAME: usize = 255;
-/// Time for the first bytes of a connection. They come with the connection or never.
+/// Maximum bytes in the name of a module, node or cluster.
+pub const MAX_NAME_LEN: usize = 255;
+/// Timeout for the connection preface, which a valid client sends immediately.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for a handshake.
+/// Timeout for a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that have not proved anything yet, at a time.
-pub const STRANGERS: usize = 64;
-/// Of them, from one address: a node that comes back asks for several modules on several networks at once.
-pub const STRANGERS_EACH: usize = 32;
-/// Control connections at a time: 32 nodes, their engines, and tools.
-pub const CONNECTIONS: usize = 256;
-/// Silence after which a server ends a control connection.
-pub const SERVER_IDLE: Duration = Duration::from_secs(60);
-/// Age of silence after which a client does not use a connection again: less than the server's.
-pub const CLIENT_IDLE: Duration = Duration::from_secs(40);
-/// A connection that answered so recently is used without asking whether it still carries.
-pub const TRUSTED: Duration = Duration::from_millis(500);
-/// Time in which a connection must show that it carries, when another network could be used instead.
-pub const PROBE: Duration = Duration::from_millis(500);
-/// Connections a client keeps open without using them.
+/// Maximum concurrent unauthenticated connections.
+pub const MAX_UNAUTHENTICATED: usize = 64;
+/// Maximum unauthenticated connections from one address. A returning node connects for several
+/// modules on several networks at once.
+pub const MAX_UNAUTHENTICATED_PER_SOURCE: usize = 32;
+/// Maximum concurrent control connections. It is enough for 32 nodes, their engines, and tools.
+pub const MAX_CONNECTIONS: usize = 256;
+/// Idle time after which a server closes a control connection.
+pub const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Idle time after which a client discards a connection. It is shorter than the server's.
+pub const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
+/// A connection that responded within this time is reused without a probe.
+pub const PROBE_AFTER_IDLE: Duration = Duration::from_millis(500);
+/// Timeout for probing an idle connection, after which another network may be used.
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum idle connections per client.
 pub const IDLE_CONNECTIONS: usize = 4;
-/// Before the next network is tried beside the one that has not answered.
+/// Delay before the next network is tried in parallel with one that has not responded.
 pub const HEAD_START: Duration = Duration::from_millis(100);
-/// Time to reach a node for replication.
+/// Timeout for opening a replication connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time to hand an answer over to whoever asked.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A request that has begun to arrive must be there after this long.
+/// Timeout for sending a response.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for receiving the rest of a request once it has started to arrive.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Silence before the kernel asks whether the other end is there, and between its questions,
+/// The TCP keepalive idle time and probe interval.
 pub const KEEPALIVE: Duration = Duration::from_secs(5);
-/// which are so many.
+/// The number of TCP keepalive probes.
 pub const KEEPALIVE_COUNT: u32 = 3;
-/// Bytes that are not acknowledged for so long end a connection.
+/// A connection is closed if sent data stays unacknowledged for this long (`TCP_USER_TIMEOUT`).
 pub const USER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of one datagram of a farm.
-pub const FARM: usize = 1200;
-/// Datagrams taken from one socket before anything else is done.
-pub const DATAGRAMS_AT_ONCE: usize = 256;
-/// Events that wait for whoever listens to beats. Beyond, datagrams of farms are dropped; changes are kept.
-pub const EVENTS_KEPT: usize = 4096;
-/// Clusters of one witness.
-pub const CLUSTERS: usize = 1024;
-/// Connections to a witness at a time.
+/// Maximum payload bytes of a farm datagram.
+pub const MAX_FARM_DATAGRAM: usize = 1200;
+/// Maximum datagrams read from one socket before other work is done.
+pub const DATAGRAM_BATCH: usize = 256;
+/// Maximum queued heartbeat events. Beyond it, farm datagrams are dropped, but peer changes are
+/// kept.
+pub const MAX_QUEUED_EVENTS: usize = 4096;
+/// Maximum clusters per witness.
+pub const MAX_CLUSTERS: usize = 1024;
+/// Maximum concurrent connections to a witness.
 pub const WITNESS_CONNECTIONS: usize = 2048;
-/// Of them, of one cluster: each engine has one or two.
+/// Maximum witness connections per cluster. Each engine has one or two.
 pub const CLUSTER_CONNECTIONS: usize = 512;
-/// Bytes of one cluster's record of a witness.
-pub const RECORD_FILE: u64 = 8 * 1024 * 1024;
-/// How often a witness looks for new and changed keys.
-pub const KEYS_LOOK: Duration = Duration::from_secs(2);
-/// Digits of an invitation's code: [`GUESSES`] of a hundred million are no chance worth a try.
-pub const CODE: usize = 8;
-/// An invitation that nobody followed ends after this long.
-pub const INVITATION: Duration = Duration::from_secs(600);
-/// Wrong codes that end an invitation. A person who mistypes has some more.
-pub const GUESSES: u32 = 5;
-/// Connections of guests at a time, of which one can come to something.
-pub const GUESTS: usize = 16;
-/// Of them, from one address.
-pub const GUESTS_EACH: usize = 4;
-/// Time in which a guest has to prove the code.
-pub const PROOF: Duration = Duration::from_secs(10);
-/// Time in which a guest has to say who it is, and afterwards to write what it was given to its disk.
-pub const ARRIVAL: Duration = Duration::from_secs(60);
+/// Maximum bytes of a cluster's record on a witness.
+pub const MAX_RECORD_BYTES: u64 = 8 * 1024 * 1024;
+/// Interval at which a witness checks for new and changed keys.
+pub const KEY_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of digits in an invitation code. [`MAX_GUESSES`] attempts in a hundred million have a
+/// negligible chance.
+pub const CODE_DIGITS: usize = 8;
+/// An unused invitation expires after this time.
+pub const INVITATION_LIFETIME: Duration = Duration::from_secs(600);
+/// The number of wrong codes that close an invitation. It allows for a few typing errors.
+pub const MAX_GUESSES: u32 = 5;
+/// Maximum concurrent guest connections, of which only one can join.
+pub const MAX_GUESTS: usize = 16;
+/// Maximum guest connections from one address.
+pub const MAX_GUESTS_PER_SOURCE: usize = 4;
+/// Timeout for a guest to prove the code.
+pub const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a guest to identify itself, and again for it to write the received files.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,12 +1,15 @@
-//! What requests and answers on the control channel say. MessagePack with names, so that fields can be added; a variant that this
-//! program does not know is answered with [`Message::Error`], never guessed.
+//! The messages of the control channel, and the connection preface.
 //!
-//! The first bytes of every connection to the one TCP port of a node. They say who is to take the connection over, and
-//! nothing else: what follows is read by that one, so not a byte beyond them may be taken.
+//! Messages are MessagePack with field names, so that fields can be added. An unknown variant is
+//! answered with [`Message::Error`].
+//!
+//! The preface starts every connection to a node's TCP port and only selects the component that
+//! takes over the connection. That component reads the rest, so no byte beyond the preface may be
+//! consumed.
 
-use super::{Timed, limits};
+use super::{DeadlineStream, limits};
 use crate::quorum::lease::LeaseMessage;
-use crate::quorum::{Answer, PeerQuestion};
+use crate::quorum::{ConsentRequest, ConsentResponse};
 use crate::replica::Generation;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -14,103 +17,113 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// Of the envelope. Raised when what is inside would be misread by an older program.
+/// The envelope version. It is raised when an older program would misread the content.
 pub const VERSION: u16 = 1;
 
-/// One request or answer.
+/// A request or response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Message {
-    /// May the asking node begin a generation of this module without the asked one?
-    Ask {
+    /// Requests the recipient's consent for the sender to start a new generation of a module
+    /// without it.
+    #[serde(rename = "Ask")]
+    ConsentRequest {
         /// The module's name.
         module: String,
-        /// As what.
-        question: PeerQuestion,
+        /// The details of the request.
+        #[serde(rename = "question")]
+        request: ConsentRequest,
     },
-    /// To [`Message::Ask`].
-    Answer {
-        /// The generation that was asked for.
+    /// The response to [`Message::ConsentRequest`].
+    #[serde(rename = "Answer")]
+    ConsentResponse {
+        /// The requested generation.
         next: Generation,
-        /// Yes or no.
-        answer: Answer,
+        /// The decision.
+        answer: ConsentResponse,
     },
-    /// About where the right to go on is, in a session of a generation.
-    Word {
+    /// A failover lease message, which applies to one session of one generation.
+    #[serde(rename = "Word")]
+    Lease {
         /// The module's name.
         module: String,
-        /// Of the pair.
+        /// The generation that both nodes are in.
         generation: Generation,
         session: u64,
-        /// What is said.
-        word: LeaseMessage,
+        /// The lease message.
+        #[serde(rename = "word")]
+        message: LeaseMessage,
     },
-    /// All that a node shows of itself.
-    Facts {
-        /// Grows with each change.
+    /// The complete state that a node advertises.
+    #[serde(rename = "Facts")]
+    AdvertisedState {
+        /// The state version, which increases with each change.
         version: u64,
-        /// Version of its program.
+        /// The program version.
         program: String,
-        /// Digest of its `cluster.toml`.
+        /// The digest of the node's `cluster.toml`.
         config_digest: String,
-        /// Per module, in JSON: what is shown of it.
+        /// The advertised state of each module, as JSON.
         modules: BTreeMap<String, String>,
-        /// Digests of its modules' folders.
+        /// The digest of each module's directory.
         digests: BTreeMap<String, String>,
     },
-    /// An operator's request, carried out there.
+    /// An operator request, to be executed on the receiving node.
     Operator {
-        /// As on the local socket.
+        /// The verb, as on the local control socket.
         verb: String,
-        /// In JSON.
+        /// The arguments, as JSON.
         args: String,
     },
-    /// To [`Message::Operator`], in JSON.
+    /// The successful response to [`Message::Operator`], as JSON.
     Result(String),
-    /// To [`Message::Operator`]: it was not carried out.
+    /// The response to a [`Message::Operator`] that failed.
     Failure {
-        /// The contract's exit code.
+        /// The documented exit code.
         exit: u8,
-        /// What failed.
-        what: String,
-        why: String,
-        /// What to do next.
-        cure: String,
+        /// The operation that failed.
+        #[serde(rename = "what")]
+        operation: String,
+        #[serde(rename = "why")]
+        reason: String,
+        /// The next step for the operator.
+        #[serde(rename = "cure")]
+        hint: String,
     },
-    /// Taken.
+    /// Acknowledges a message.
     Done,
-    /// The request was not carried out.
+    /// The request was not executed.
     Error {
-        /// Stable.
+        /// The stable reason code.
         code: String,
-        /// In the operator's words.
+        /// The explanation for the operator.
         reason: String,
     },
 }
 
-/// Why bytes are no message.
+/// The reason why a message could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Undecodable {
-    /// Another version of the envelope.
-    #[error("message version {0} is not spoken here ({VERSION} is): upgrade the older node")]
+pub enum DecodeError {
+    /// The envelope has a different version.
+    #[error("unsupported message version {0} (this node uses {VERSION}); upgrade the older node")]
     Version(u16),
-    /// No message, or of a kind that this program does not know.
-    #[error("a message that this program does not know: upgrade the older node ({0})")]
+    /// The message is invalid or of an unknown kind.
+    #[error("unknown message; upgrade the older node ({0})")]
     Unknown(String),
 }
 
-impl Undecodable {
-    /// Stable.
+impl DecodeError {
+    /// Returns the stable reason code.
     pub fn code(&self) -> &'static str {
         match self {
-            Undecodable::Version(_) => "version",
-            Undecodable::Unknown(_) => "unknown_message",
+            DecodeError::Version(_) => "version",
+            DecodeError::Unknown(_) => "unknown_message",
         }
     }
 }
 
 impl Message {
-    /// A failure.
+    /// Creates a [`Message::Error`].
     pub fn error(code: impl Into<String>, reason: impl Into<String>) -> Message {
         Message::Error {
             code: code.into(),
@@ -118,86 +131,88 @@ impl Message {
         }
     }
 
-    /// For the wire: the version (2 bytes, little endian), then the message.
+    /// Encodes the version (2 bytes, little-endian) followed by the message.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
-        bytes.extend(rmp_serde::to_vec_named(self).expect("plain data becomes MessagePack"));
+        bytes.extend(rmp_serde::to_vec_named(self).expect("plain data serializes to MessagePack"));
         bytes
     }
 
-    /// From the wire.
-    pub fn decode(bytes: &[u8]) -> Result<Message, Undecodable> {
+    /// Decodes a message from the wire.
+    pub fn decode(bytes: &[u8]) -> Result<Message, DecodeError> {
         let Some((version, body)) = bytes.split_first_chunk() else {
-            return Err(Undecodable::Unknown("too short".into()));
+            return Err(DecodeError::Unknown("too short".into()));
         };
         match u16::from_le_bytes(*version) {
             VERSION => {
-                rmp_serde::from_slice(body).map_err(|why| Undecodable::Unknown(why.to_string()))
+                rmp_serde::from_slice(body).map_err(|err| DecodeError::Unknown(err.to_string()))
             }
-            other => Err(Undecodable::Version(other)),
+            other => Err(DecodeError::Version(other)),
         }
     }
 
-    /// Answers a request that came as bytes: what cannot be understood is answered with an error.
-    pub fn answer(request: &[u8], answer: impl FnOnce(Message) -> Message) -> Vec<u8> {
+    /// Decodes `request`, passes it to `handler` and encodes the response. An invalid request gets
+    /// an error response.
+    pub fn respond(request: &[u8], handler: impl FnOnce(Message) -> Message) -> Vec<u8> {
         match Message::decode(request) {
-            Ok(message) => answer(message),
-            Err(why) => Message::error(why.code(), why.to_string()),
+            Ok(message) => handler(message),
+            Err(err) => Message::error(err.code(), err.to_string()),
         }
         .encode()
     }
 }
 
-/// First bytes.
+/// The magic at the start of the preface.
 const MAGIC: [u8; 4] = *b"USTY";
-/// Of this layout.
+/// The version of the preface layout.
 const PREFACE_VERSION: u8 = 1;
-/// Bytes before the name.
-const FIXED: usize = 8;
+/// The size of the preface without the module name.
+const PREFACE_HEADER_LEN: usize = 8;
 
-/// What a connection is for.
+/// The connection preface, which states the purpose of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Preface {
     /// Requests between daemons, engines and tools.
     Control,
-    /// An engine's connection to the other node's engine of this module.
+    /// A connection between the two engines of a module.
     Replication { module: String },
 }
 
-/// Why a connection is closed.
+/// The reason why a preface was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum PrefaceError {
-    /// Not of ours.
-    #[error("it does not begin as a connection of this program")]
-    Stranger,
-    /// Of another version.
-    #[error("version {0} of the connection's beginning is not spoken here: upgrade the older node")]
+    /// The client uses a different protocol.
+    #[error("unknown protocol")]
+    UnknownProtocol,
+    /// The preface has a different version.
+    #[error("unsupported preface version {0}; upgrade the older node")]
     Version(u8),
-    /// The parts contradict each other, or a name is none.
-    #[error("the connection's beginning is no sound one: {0}")]
+    /// The fields are inconsistent, or the module name is invalid.
+    #[error("malformed preface: {0}")]
     Malformed(&'static str),
-    /// Nothing was said at all.
-    #[error("it was closed before anything was said")]
-    Silent,
-    /// Too late, or broken off.
-    #[error("it broke off at its beginning: {0}")]
+    /// The client sent no data.
+    #[error("the client closed the connection without sending data")]
+    Empty,
+    /// The preface timed out or the connection failed.
+    #[error("failed to read the preface: {0}")]
     Io(#[from] io::Error),
 }
 
 impl Preface {
-    /// For the wire. A name longer than [`limits::NAME`] or without a byte is an error of the caller.
+    /// Encodes the preface. Fails if the module name is invalid or longer than
+    /// [`limits::MAX_NAME_LEN`].
     pub fn encode(&self) -> io::Result<Vec<u8>> {
         let (kind, name) = match self {
             Preface::Control => (1, ""),
             Preface::Replication { module } => (2, module.as_str()),
         };
-        if name.len() > limits::NAME || kind == 2 && !sound(name) {
+        if name.len() > limits::MAX_NAME_LEN || kind == 2 && !is_valid_module_name(name) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("{name:?} is no name of a module"),
+                format!("{name:?} is not a valid module name"),
             ));
         }
-        let mut bytes = Vec::with_capacity(FIXED + name.len());
+        let mut bytes = Vec::with_capacity(PREFACE_HEADER_LEN + name.len());
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&[PREFACE_VERSION, kind]);
         bytes.extend_from_slice(&(name.len() as u16).to_le_bytes());
@@ -205,10 +220,10 @@ impl Preface {
         Ok(bytes)
     }
 
-    /// Says it on a fresh connection.
+    /// Sends the preface on a new connection.
     pub fn write(&self, stream: &TcpStream, timeout: Duration) -> io::Result<()> {
         let before = stream.write_timeout()?;
-        Timed {
+        DeadlineStream {
             stream,
             deadline: Instant::now() + timeout,
         }
@@ -216,10 +231,11 @@ impl Preface {
         stream.set_write_timeout(before)
     }
 
-    /// Reads it from a fresh connection, in blocking mode, and leaves the connection's timeouts as they were.
+    /// Reads the preface from a new, blocking connection and restores the connection's read
+    /// timeout.
     pub fn read(stream: &TcpStream, timeout: Duration) -> Result<Preface, PrefaceError> {
         let before = stream.read_timeout()?;
-        let preface = Preface::read_from(&mut Timed {
+        let preface = Preface::read_from(&mut DeadlineStream {
             stream,
             deadline: Instant::now() + timeout,
         })?;
@@ -228,17 +244,18 @@ impl Preface {
     }
 
     fn read_from(source: &mut impl Read) -> Result<Preface, PrefaceError> {
-        let mut fixed = [0; FIXED];
-        // Byte by byte at first: whoever says something else shall not be waited for.
+        let mut fixed = [0; PREFACE_HEADER_LEN];
+        // Read the magic byte by byte, so that another protocol is rejected without waiting for
+        // more data.
         for at in 0..MAGIC.len() {
             match source.read_exact(&mut fixed[at..=at]) {
                 Err(error) if at == 0 && error.kind() == io::ErrorKind::UnexpectedEof => {
-                    return Err(PrefaceError::Silent);
+                    return Err(PrefaceError::Empty);
                 }
                 other => other?,
             }
             if fixed[at] != MAGIC[at] {
-                return Err(PrefaceError::Stranger);
+                return Err(PrefaceError::UnknownProtocol);
             }
         }
         source.read_exact(&mut fixed[MAGIC.len()..])?;
@@ -252,24 +269,26 @@ impl Preface {
             (1, _) => Err(PrefaceError::Malformed(
                 "a control connection with a module",
             )),
-            (2, 1..=limits::NAME) => {
+            (2, 1..=limits::MAX_NAME_LEN) => {
                 let mut name = vec![0; length];
                 source.read_exact(&mut name)?;
                 match String::from_utf8(name) {
-                    Ok(module) if sound(&module) => Ok(Preface::Replication { module }),
-                    _ => Err(PrefaceError::Malformed("no name of a module")),
+                    Ok(module) if is_valid_module_name(&module) => {
+                        Ok(Preface::Replication { module })
+                    }
+                    _ => Err(PrefaceError::Malformed("invalid module name")),
                 }
             }
-            (2, _) => Err(PrefaceError::Malformed("the length of a name")),
+            (2, _) => Err(PrefaceError::Malformed("invalid name length")),
             _ => Err(PrefaceError::Malformed(
-                "an unknown kind of connection: upgrade the older node",
+                "unknown kind of connection; upgrade the older node",
             )),
         }
     }
 }
 
-/// A folder's name: one component of a path, fit for a log.
-fn sound(name: &str) -> bool {
+/// Returns true if `name` is a single path component that is safe to log.
+fn is_valid_module_name(name: &str) -> bool {
     !name.is_empty()
         && name != "."
         && name != ".."
@@ -283,10 +302,10 @@ mod tests {
     use uuid::Uuid;
 
     #[test]
-    fn messages_travel_and_unknown_ones_are_answered_with_an_error() {
-        let message = Message::Answer {
+    fn messages_round_trip_and_unknown_ones_get_an_error() {
+        let message = Message::ConsentResponse {
             next: Uuid::from_u128(7),
-            answer: Answer::Yes {
+            answer: ConsentResponse::Yes {
                 abandoned: vec![Uuid::from_u128(8)],
             },
         };
@@ -302,20 +321,22 @@ mod tests {
             (newer, "version"),
             (vec![], "unknown_message"),
         ] {
-            let answer = Message::decode(&Message::answer(&bytes, |_| panic!("not understood")))
-                .expect("an answer");
+            let answer = Message::decode(&Message::respond(&bytes, |_| {
+                panic!("the handler must not be called")
+            }))
+            .expect("a valid response");
             assert!(
                 matches!(answer, Message::Error { code, .. } if code == expected),
                 "{expected}"
             );
         }
-        let answer = Message::answer(&message.encode(), |message| message);
+        let answer = Message::respond(&message.encode(), |message| message);
         assert_eq!(Message::decode(&answer), Ok(message));
     }
 
     proptest! {
         #[test]
-        fn no_bytes_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), ours in any::<bool>()) {
+        fn arbitrary_bytes_do_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), ours in any::<bool>()) {
             if ours && bytes.len() > 2 {
                 bytes[..2].copy_from_slice(&VERSION.to_le_bytes());
             }
@@ -337,30 +358,33 @@ mod tests {
                 module: "postgres ü".into(),
             },
         ] {
-            let mut bytes = preface.encode().expect("sound");
+            let mut bytes = preface.encode().expect("valid");
             let length = bytes.len();
             bytes.extend_from_slice(b"the handshake");
-            let (read, taken) = read(&bytes);
-            assert_eq!((read.expect("sound"), taken), (preface, length));
+            let (read, consumed) = read(&bytes);
+            assert_eq!((read.expect("valid"), consumed), (preface, length));
         }
     }
 
     #[test]
-    fn nonsense_is_refused_in_words() {
-        let told = |bytes: &[u8]| read(bytes).0.expect_err("refused").to_string();
-        assert!(told(b"GET / HTTP/1.1").contains("does not begin"));
-        assert!(told(b"USTY\x09\x01\0\0").contains("version 9"));
-        assert!(told(b"USTY\x01\x07\0\0").contains("unknown kind"));
-        assert!(told(b"USTY\x01\x01\x01\0x").contains("control connection with"));
-        assert!(told(b"USTY\x01\x02\0\0").contains("length"));
-        assert!(told(b"USTY\x01\x02\xff\xff").contains("length"));
+    fn invalid_prefaces_are_rejected_with_a_reason() {
+        let error_text = |bytes: &[u8]| read(bytes).0.expect_err("refused").to_string();
+        assert!(error_text(b"GET / HTTP/1.1").contains("unknown protocol"));
+        assert!(error_text(b"USTY\x09\x01\0\0").contains("version 9"));
+        assert!(error_text(b"USTY\x01\x07\0\0").contains("unknown kind"));
+        assert!(error_text(b"USTY\x01\x01\x01\0x").contains("control connection with"));
+        assert!(error_text(b"USTY\x01\x02\0\0").contains("length"));
+        assert!(error_text(b"USTY\x01\x02\xff\xff").contains("length"));
         for name in ["..", "a/b", "a\0b", "a\nb"] {
             let mut bytes = b"USTY\x01\x02".to_vec();
             bytes.extend_from_slice(&(name.len() as u16).to_le_bytes());
             bytes.extend_from_slice(name.as_bytes());
-            assert!(told(&bytes).contains("no name"), "{name:?}");
+            assert!(
+                error_text(&bytes).contains("invalid module name"),
+                "{name:?}"
+            );
         }
-        assert!(matches!(read(b"").0, Err(PrefaceError::Silent)));
+        assert!(matches!(read(b"").0, Err(PrefaceError::Empty)));
         assert!(
             Preface::Replication {
                 module: "a/b".into()
@@ -379,13 +403,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic_or_take_more_than_a_preface(mut bytes in proptest::collection::vec(any::<u8>(), 0..600), ours in any::<bool>()) {
-            if ours && bytes.len() >= FIXED {
+        fn arbitrary_bytes_consume_at_most_a_preface(mut bytes in proptest::collection::vec(any::<u8>(), 0..600), ours in any::<bool>()) {
+            if ours && bytes.len() >= PREFACE_HEADER_LEN {
                 bytes[..6].copy_from_slice(b"USTY\x01\x02");
                 bytes[7] = 0;
             }
-            let (_, taken) = read(&bytes);
-            prop_assert!(taken <= FIXED + limits::NAME);
+            let (_, consumed) = read(&bytes);
+            prop_assert!(consumed <= PREFACE_HEADER_LEN + limits::MAX_NAME_LEN);
         }
     }
 }

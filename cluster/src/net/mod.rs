@@ -1,17 +1,21 @@
-//! What travels between the daemons and engines of a cluster, and to the witness. Plain threads and sockets: what decides
-//! who serves must not wait for a runtime that something else keeps busy.
+//! Network communication between the daemons and engines of a cluster, and with the witness.
 //!
-//! - [`message`]: the first bytes of a connection to the one TCP port of a node, and what requests say;
-//! - [`secure`]: whole messages over a connection whose ends have proved their key;
-//! - [`server`], [`client`]: requests and answers; [`connect_replication`] for the engines' own connections;
-//! - [`beats`]: heartbeats and the datagrams of farms.
+//! It uses plain threads and sockets, so that failover decisions never wait for a busy async
+//! runtime.
 //!
-//! Here: which server a node's name belongs to ([`Serials`]). A server that died for good is replaced by another one of the same name; the
-//! number tells them apart, so that the former one is refused whenever it comes back. It is the second in which the replacement was ordered
-//! (`understudy node replace`), so it says when that was; 0: never. A higher one counts, whoever says it first.
+//! - [`message`]: the connection preface on a node's TCP port, and the control messages.
+//! - [`secure`]: whole messages over an authenticated connection.
+//! - [`server`], [`client`]: requests and responses, and [`connect_replication`] for the engines'
+//!   connections.
+//! - [`heartbeats`]: heartbeats and farm datagrams.
+//!
+//! [`Serials`] tracks which server currently owns a node name. A permanently failed server is
+//! replaced by one with the same name and a higher serial number, so that the old one is rejected
+//! if it returns. The serial is the Unix time of `understudy node replace`, or 0 if the node was
+//! never replaced. The highest serial wins, regardless of which node reports it.
 
-pub mod beats;
 pub mod client;
+pub mod heartbeats;
 pub mod limits;
 pub mod message;
 pub mod secure;
@@ -19,9 +23,11 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 
-pub use client::{CallError, Client, Line, LinePurpose, connect_replication};
-pub use message::{Message, Undecodable};
-pub use server::{Acceptor, Arrival, Caller, Handler, Place, Replication, Server};
+pub use client::{CallError, Client, ConnectionPool, PoolPurpose, connect_replication};
+pub use message::{DecodeError, Message};
+pub use server::{
+    Acceptor, Caller, ConnectionSlot, Handler, NewConnection, ReplicationHandler, Server,
+};
 
 use crate::NodeId;
 use crate::config::Cluster;
@@ -35,56 +41,57 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The keys of a cluster, shared by all that uses them, so that a rotation reaches everybody at once.
+/// The cluster's keys. All clones share them, so a key rotation takes effect everywhere at once.
 #[derive(Clone, Debug)]
-pub struct Keys(Arc<RwLock<KeyRing>>);
+pub struct SharedKeys(Arc<RwLock<KeyRing>>);
 
-impl Keys {
-    /// Of this file's content.
-    pub fn new(ring: KeyRing) -> Keys {
-        Keys(Arc::new(RwLock::new(ring)))
+impl SharedKeys {
+    /// Wraps the key ring from a key file.
+    pub fn new(ring: KeyRing) -> SharedKeys {
+        SharedKeys(Arc::new(RwLock::new(ring)))
     }
 
-    /// From now on these are used. Connections that are open stay.
+    /// Replaces the keys. Open connections are not affected.
     pub fn replace(&self, ring: KeyRing) {
         *self.0.write() = ring;
     }
 
-    /// The keys of now.
+    /// Returns the current keys.
     pub fn ring(&self) -> KeyRing {
         self.0.read().clone()
     }
 
-    /// The keys of now, for a handshake.
+    /// Returns the current keys for a handshake.
     pub fn auth(&self) -> Auth {
         Auth::Keys(self.ring())
     }
 }
 
-impl From<KeyRing> for Keys {
-    fn from(ring: KeyRing) -> Keys {
-        Keys::new(ring)
+impl From<KeyRing> for SharedKeys {
+    fn from(ring: KeyRing) -> SharedKeys {
+        SharedKeys::new(ring)
     }
 }
 
-/// Who one is, as the other end is told in the hello, sealed with the cluster's key.
+/// The identity that each side sends in its encrypted hello.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
-    /// The cluster's name: a node of another one is refused, also when it has the key.
+pub struct NodeIdentity {
+    /// The cluster's name. A node of another cluster is refused even if it has the key.
     pub cluster: String,
-    /// Place in `cluster.toml`; none for a tool that is no node.
+    /// The node's position in `cluster.toml`, or `None` for a tool that is not a node.
     pub node: Option<NodeId>,
-    /// The node's name, for sentences.
+    /// The node's name, for messages.
     pub name: String,
-    /// Which server of that name: 0 is the first one, each that replaces another has a higher number.
+    /// The server's serial number. The first server of a name has 0, and each replacement has a
+    /// higher one.
     #[serde(default)]
     pub serial: u32,
 }
 
-impl Identity {
-    /// A node of a cluster.
-    pub fn node(cluster: impl Into<String>, node: NodeId, name: impl Into<String>) -> Identity {
-        Identity {
+impl NodeIdentity {
+    /// Creates the identity of a cluster node.
+    pub fn node(cluster: impl Into<String>, node: NodeId, name: impl Into<String>) -> NodeIdentity {
+        NodeIdentity {
             cluster: cluster.into(),
             node: Some(node),
             name: name.into(),
@@ -92,52 +99,55 @@ impl Identity {
         }
     }
 
-    /// The server of that name with this number.
+    /// Sets the serial number.
     #[must_use]
-    pub fn serial(self, serial: u32) -> Identity {
-        Identity { serial, ..self }
+    pub fn with_serial(self, serial: u32) -> NodeIdentity {
+        NodeIdentity { serial, ..self }
     }
 
-    /// For the handshake.
+    /// Encodes the identity for the handshake.
     fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec_named(self).expect("plain data becomes MessagePack")
+        rmp_serde::to_vec_named(self).expect("plain data serializes to MessagePack")
     }
 
-    /// From a handshake; names that no configuration can have are refused.
-    fn decode(bytes: &[u8]) -> Option<Identity> {
-        let identity: Identity = rmp_serde::from_slice(bytes).ok()?;
-        let sound = |name: &str| name.len() <= limits::NAME && !name.chars().any(char::is_control);
-        (sound(&identity.cluster) && sound(&identity.name)).then_some(identity)
+    /// Decodes an identity from a handshake. Names that no configuration can contain are rejected.
+    fn decode(bytes: &[u8]) -> Option<NodeIdentity> {
+        let identity: NodeIdentity = rmp_serde::from_slice(bytes).ok()?;
+        let is_valid =
+            |name: &str| name.len() <= limits::MAX_NAME_LEN && !name.chars().any(char::is_control);
+        (is_valid(&identity.cluster) && is_valid(&identity.name)).then_some(identity)
     }
 
-    /// What is wrong with `other` as a member of the same cluster, in words for its operator.
-    fn objection(&self, other: &Identity, serials: &Serials) -> Option<String> {
+    /// Returns the reason for refusing `other` as a member of this cluster, if any. Also learns its
+    /// serial number.
+    fn refusal_reason(&self, other: &NodeIdentity, serials: &Serials) -> Option<String> {
         if self.cluster != other.cluster {
             return Some(format!(
-                "this is node {} of the cluster {:?}, and {} belongs to the cluster {:?}: compare name and addresses in cluster.toml",
+                "this is node {} of the cluster {:?}, but {} belongs to the cluster {:?}; compare the name and addresses in cluster.toml",
                 self.name, self.cluster, other.name, other.cluster
             ));
         }
         let node = other.node?;
         serials.learn(node, other.serial);
-        let counts = serials.get(node);
-        (other.serial < counts).then(|| replaced(&other.name, counts))
+        let current = serials.get(node);
+        (other.serial < current).then(|| replaced_message(&other.name, current))
     }
 }
 
-/// Of all nodes, shared by all that meet others, so that a replacement reaches everybody at once.
+/// The current serial number of each node. All clones share them, so a replacement takes effect
+/// everywhere at once.
 #[derive(Clone, Debug, Default)]
 pub struct Serials(Arc<RwLock<Vec<u32>>>);
 
 impl Serials {
-    /// As configured.
-    pub fn of(cluster: &Cluster) -> Serials {
+    /// Returns the serial numbers from the configuration.
+    pub fn from_config(cluster: &Cluster) -> Serials {
         Serials(Arc::new(RwLock::new(
             cluster.nodes.iter().map(|node| node.serial).collect(),
         )))
     }
 
-    /// The server that counts; of an unknown node the first one.
+    /// Returns the serial number of the current server of `node`, or 0 for an unknown node.
     pub fn get(&self, node: NodeId) -> u32 {
         self.0
             .read()
@@ -146,7 +156,7 @@ impl Serials {
             .unwrap_or_default()
     }
 
-    /// Somebody who is to be believed names this server.
+    /// Raises the serial number of `node`. The value must come from an authenticated peer.
     pub fn learn(&self, node: NodeId, serial: u32) {
         if let Some(known) = self.0.write().get_mut(usize::from(node.0)) {
             *known = serial.max(*known);
@@ -154,37 +164,36 @@ impl Serials {
     }
 }
 
-/// The number of a replacement ordered now, after `former`.
-pub fn next_serial(former: u32) -> u32 {
+/// Returns the serial number for a replacement made now. It is greater than `previous`.
+pub fn next_serial(previous: u32) -> u32 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let now = u32::try_from(since.as_secs()).unwrap_or(u32::MAX);
-    now.max(former.saturating_add(1))
+    now.max(previous.saturating_add(1))
 }
 
-/// When the server of this number took the node's place.
+/// Returns the time of the replacement that `serial` stands for (RFC 3339).
 pub fn serial_date(serial: u32) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(serial.into())).to_string()
 }
 
-/// What the operator of a server that was replaced reads, and what others are told of it.
-pub fn replaced(name: &str, serial: u32) -> String {
+/// Returns the message for a server that has been replaced. It is shown on that server and on the
+/// nodes that refuse it.
+pub fn replaced_message(name: &str, serial: u32) -> String {
     format!(
-        "this server was replaced as node {name} on {}: its data is not used. To join it again, with a first copy, when that one is off: say \
-         `understudy node replace {name}` on another node, copy the configuration from there, move .understudy out of the \
-         replicated directories (what was kept lies in it) and remove replicas in the state directory here, start the daemon",
+        "this server was replaced as node {name} on {}, and its data is not used. To rejoin it with a full initial sync: turn off its replacement, run `understudy node replace {name}` on another node, copy the configuration from that node, move .understudy out of the replicated directories (it contains the conflict copies), remove `replicas` from the state directory on this server, and start the daemon",
         serial_date(serial)
     )
 }
 
-// Sockets as everything here wants them.
+// Socket helpers.
 
-/// Connections that wait to be accepted.
+/// The listen backlog.
 const BACKLOG: i32 = 128;
 
-/// Small messages leave at once; a dead peer is noticed by the kernel.
-pub fn tune(stream: &TcpStream) -> io::Result<()> {
+/// Disables Nagle's algorithm and enables the kernel's detection of dead peers.
+pub fn configure_stream(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, limits::KEEPALIVE)?;
@@ -194,37 +203,38 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Listens; accepting does not block. Also on an address that this host does not have yet: it may come with its interface.
+/// Creates a non-blocking listener. The address need not be configured yet, because its interface
+/// may come up later.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = bound(address, Type::STREAM, Protocol::TCP, warn_absent)?;
+    let socket = bind_socket(address, Type::STREAM, Protocol::TCP, warn_absent)?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
 }
 
-/// The same at a virtual address, whose absence is no news.
+/// Like [`listen`], but for a virtual address, whose absence is normal and is not logged.
 pub fn listen_virtual(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = bound(address, Type::STREAM, Protocol::TCP, |_| ())?;
+    let socket = bind_socket(address, Type::STREAM, Protocol::TCP, |_| ())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
 }
 
-/// For datagrams; neither sending nor receiving blocks.
-pub fn datagrams(address: SocketAddr) -> io::Result<UdpSocket> {
-    Ok(bound(address, Type::DGRAM, Protocol::UDP, warn_absent)?.into())
+/// Creates a non-blocking UDP socket.
+pub fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
+    Ok(bind_socket(address, Type::DGRAM, Protocol::UDP, warn_absent)?.into())
 }
 
 fn warn_absent(address: SocketAddr) {
     tracing::warn!(
-        "{} is no address of this host now: it is used as soon as it is",
+        "{} is not configured on this host; it will be used as soon as it is",
         address.ip()
     );
 }
 
-fn bound(
+fn bind_socket(
     address: SocketAddr,
     kind: Type,
     protocol: Protocol,
-    absent: fn(SocketAddr),
+    on_absent: fn(SocketAddr),
 ) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, Some(protocol))?;
     socket.set_nonblocking(true)?;
@@ -241,38 +251,38 @@ fn bound(
                 SocketAddr::V6(_) => sockopt::set_ipv6_freebind(&socket, true)?,
             }
             socket.bind(&SockAddr::from(address))?;
-            absent(address);
+            on_absent(address);
         }
         other => other?,
     }
     Ok(socket)
 }
 
-/// A stream that gives up at a moment, however slowly bytes drip in.
-pub struct Timed<'a> {
+/// A stream with an absolute deadline, which a slowly sending peer cannot extend.
+pub struct DeadlineStream<'a> {
     pub stream: &'a TcpStream,
     pub deadline: Instant,
 }
 
-impl Timed<'_> {
+impl DeadlineStream<'_> {
     fn remaining(&self) -> io::Result<Option<std::time::Duration>> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             Err(io::ErrorKind::TimedOut.into())
         } else {
-            Ok(Some(left))
+            Ok(Some(remaining))
         }
     }
 }
 
-impl Read for Timed<'_> {
+impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.stream.set_read_timeout(self.remaining()?)?;
         (&*self.stream).read(buffer)
     }
 }
 
-impl Write for Timed<'_> {
+impl Write for DeadlineStream<'_> {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         self.stream.set_write_timeout(self.remaining()?)?;
         (&*self.stream).write(buffer)

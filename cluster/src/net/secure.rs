@@ -1,6 +1,7 @@
-//! Whole messages over one connection: what [`fsrepl::wire`] seals are frames, a message is one or several of them.
+//! Whole messages over an authenticated connection. A message consists of one or more
+//! [`fsrepl::wire`] frames.
 
-use super::{Timed, limits, tune};
+use super::{DeadlineStream, configure_stream, limits};
 use fsrepl::wire::{
     Auth, Channel, FrameReader, HandshakeError, Header, Sealer, WireError, handshake,
 };
@@ -9,26 +10,26 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Flag of a frame: the next one continues the message.
+/// The frame flag that indicates that the next frame continues the message.
 const MORE: u8 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum MessageKind {
-    /// Wants an answer of the same number.
+    /// Expects a response with the same number.
     Request = 80,
-    Answer = 81,
-    /// Wants to know whether the connection carries.
+    Response = 81,
+    /// Checks that the connection works.
     Ping = 82,
-    /// It does.
+    /// The response to a ping.
     Pong = 83,
 }
 
 impl MessageKind {
-    fn of(number: u8) -> Option<MessageKind> {
+    fn from_u8(number: u8) -> Option<MessageKind> {
         [
             MessageKind::Request,
-            MessageKind::Answer,
+            MessageKind::Response,
             MessageKind::Ping,
             MessageKind::Pong,
         ]
@@ -37,30 +38,30 @@ impl MessageKind {
     }
 }
 
-/// One message.
+/// A received message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sealed {
-    /// What it is.
+pub struct ReceivedMessage {
+    /// The kind of message.
     pub kind: MessageKind,
-    /// Which request it is or answers.
+    /// The request number, which the response repeats.
     pub number: u64,
-    /// What it says.
+    /// The content.
     pub bytes: Vec<u8>,
 }
 
-/// Why a connection of messages ended.
+/// The reason why a secure connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SecureError {
-    /// More than a message may be.
-    #[error("a message of {0} bytes: at most {most} are possible", most = limits::MESSAGE)]
+    /// A message exceeds the size limit.
+    #[error("the message is too long: {0} bytes, limit {most}", most = limits::MAX_MESSAGE_BYTES)]
     TooLong(usize),
-    /// The other end does not follow the protocol.
-    #[error("the peer broke the protocol: {0}")]
+    /// The peer violated the protocol.
+    #[error("protocol error: {0}")]
     Malformed(&'static str),
-    /// Not in time.
-    #[error("no answer in time")]
+    /// The deadline passed.
+    #[error("timed out")]
     Timeout,
-    /// The connection's own end.
+    /// The underlying connection failed or was closed.
     #[error(transparent)]
     Wire(WireError),
 }
@@ -81,8 +82,8 @@ impl From<io::Error> for SecureError {
     }
 }
 
-/// A connection whose ends have proved their key to each other. After an error it is of no use.
-pub struct Secure {
+/// A mutually authenticated connection. It is unusable after any error.
+pub struct SecureConnection {
     stream: Arc<TcpStream>,
     sealer: Sealer,
     reader: FrameReader<Arc<TcpStream>>,
@@ -90,44 +91,47 @@ pub struct Secure {
     key_id: [u8; 16],
 }
 
-impl Secure {
-    /// Opens: our hello, and the other end's.
+impl SecureConnection {
+    /// Runs the connecting side of the handshake with `hello`. Returns the connection and the
+    /// peer's hello.
     pub fn connect(
         stream: TcpStream,
         auth: &Auth,
         channel: Channel,
         hello: &[u8],
         deadline: Instant,
-    ) -> Result<(Secure, Vec<u8>), HandshakeError> {
-        tune(&stream)?;
+    ) -> Result<(SecureConnection, Vec<u8>), HandshakeError> {
+        configure_stream(&stream)?;
         let established = handshake::connect(&stream, auth, channel, hello, deadline)?;
-        Ok(Secure::new(stream, established))
+        Ok(SecureConnection::new(stream, established))
     }
 
-    /// Answers: the other end's hello. `respond` as for [`handshake::accept`]; a connection for another channel is refused.
+    /// Runs the accepting side of the handshake. Returns the connection and the peer's hello.
+    ///
+    /// `respond` works as for [`handshake::accept`]. A connection for another channel is refused.
     pub fn accept(
         stream: TcpStream,
         auth: &Auth,
         channel: Channel,
         deadline: Instant,
         respond: impl FnOnce(&[u8]) -> Result<Vec<u8>, String>,
-    ) -> Result<(Secure, Vec<u8>), HandshakeError> {
-        tune(&stream)?;
-        let established = handshake::accept(&stream, auth, deadline, |asked, hello| {
-            if asked == channel {
+    ) -> Result<(SecureConnection, Vec<u8>), HandshakeError> {
+        configure_stream(&stream)?;
+        let established = handshake::accept(&stream, auth, deadline, |requested, hello| {
+            if requested == channel {
                 respond(hello)
             } else {
                 Err("this port is not for connections of that kind".into())
             }
         })?;
-        Ok(Secure::new(stream, established))
+        Ok(SecureConnection::new(stream, established))
     }
 
-    fn new(stream: TcpStream, established: handshake::Established) -> (Secure, Vec<u8>) {
+    fn new(stream: TcpStream, established: handshake::Established) -> (SecureConnection, Vec<u8>) {
         let stream = Arc::new(stream);
         let reader =
             FrameReader::with_buffer(stream.clone(), established.opener, limits::RECEIVE_BUFFER);
-        let secure = Secure {
+        let secure = SecureConnection {
             stream,
             sealer: established.sealer,
             reader,
@@ -137,17 +141,17 @@ impl Secure {
         (secure, established.peer_hello)
     }
 
-    /// Id of the key that both ends proved.
+    /// Returns the ID of the key that both sides proved.
     pub fn key_id(&self) -> [u8; 16] {
         self.key_id
     }
 
-    /// The socket, to end the connection from elsewhere.
+    /// Returns the socket, so that another thread can shut the connection down.
     pub fn stream(&self) -> &Arc<TcpStream> {
         &self.stream
     }
 
-    /// Sends one message, whole, or fails.
+    /// Sends one complete message.
     pub fn send(
         &mut self,
         kind: MessageKind,
@@ -155,20 +159,19 @@ impl Secure {
         bytes: &[u8],
         deadline: Instant,
     ) -> Result<(), SecureError> {
-        if bytes.len() > limits::MESSAGE {
+        if bytes.len() > limits::MAX_MESSAGE_BYTES {
             return Err(SecureError::TooLong(bytes.len()));
         }
-        let mut parts = bytes.chunks(limits::PART).peekable();
+        let mut parts = bytes.chunks(limits::MAX_PART_BYTES).peekable();
         let mut part = parts.next().unwrap_or_default();
         loop {
             let more = parts.peek().is_some();
-            let mut header =
-                Header::new(kind as u8)
-                    .order(number, 0)
-                    .flags(if more { MORE } else { 0 });
+            let mut header = Header::new(kind as u8)
+                .with_sequence(number, 0)
+                .flags(if more { MORE } else { 0 });
             self.out.clear();
             self.sealer.seal(&mut header, part, &[], &mut self.out)?;
-            Timed {
+            DeadlineStream {
                 stream: &self.stream,
                 deadline,
             }
@@ -180,73 +183,73 @@ impl Secure {
         }
     }
 
-    /// The next message.
-    pub fn recv(&mut self, deadline: Instant) -> Result<Sealed, SecureError> {
-        let mut begun: Option<Sealed> = None;
+    /// Receives the next message.
+    pub fn recv(&mut self, deadline: Instant) -> Result<ReceivedMessage, SecureError> {
+        let mut partial: Option<ReceivedMessage> = None;
         loop {
             while let Some(frame) = self.reader.next()? {
-                let kind = MessageKind::of(frame.header.kind)
-                    .ok_or(SecureError::Malformed("an unknown kind of message"))?;
+                let kind = MessageKind::from_u8(frame.header.kind)
+                    .ok_or(SecureError::Malformed("unknown message kind"))?;
                 let number = frame.header.seq.get();
                 if !frame.payload.is_empty() {
-                    return Err(SecureError::Malformed("a message with a payload"));
+                    return Err(SecureError::Malformed("unexpected payload in a message"));
                 }
-                let message = begun.get_or_insert(Sealed {
+                let message = partial.get_or_insert(ReceivedMessage {
                     kind,
                     number,
                     bytes: Vec::new(),
                 });
                 if (message.kind, message.number) != (kind, number) {
-                    return Err(SecureError::Malformed("one message inside another"));
+                    return Err(SecureError::Malformed("interleaved messages"));
                 }
-                if message.bytes.len() + frame.body.len() > limits::MESSAGE {
+                if message.bytes.len() + frame.body.len() > limits::MAX_MESSAGE_BYTES {
                     return Err(SecureError::TooLong(message.bytes.len() + frame.body.len()));
                 }
                 message.bytes.extend_from_slice(frame.body);
                 let more = frame.header.flags & MORE != 0;
                 if more && frame.body.is_empty() {
-                    return Err(SecureError::Malformed("a part without content"));
+                    return Err(SecureError::Malformed("empty message part"));
                 }
-                if !more && let Some(message) = begun.take() {
+                if !more && let Some(message) = partial.take() {
                     return Ok(message);
                 }
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(SecureError::Timeout);
             }
-            self.stream.set_read_timeout(Some(left))?;
+            self.stream.set_read_timeout(Some(remaining))?;
             self.reader.fill()?;
         }
     }
 
-    /// Waits until something of the next message is there.
-    pub fn wait(&mut self, deadline: Instant) -> Result<(), SecureError> {
+    /// Waits until the next message starts to arrive.
+    pub fn wait_for_message(&mut self, deadline: Instant) -> Result<(), SecureError> {
         if self.reader.has_frame() {
             return Ok(());
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(SecureError::Timeout);
         }
-        self.stream.set_read_timeout(Some(left))?;
+        self.stream.set_read_timeout(Some(remaining))?;
         match self.stream.peek(&mut [0])? {
             0 => Err(SecureError::Wire(WireError::Closed)),
             _ => Ok(()),
         }
     }
 
-    /// Whether the other end has neither closed the connection nor said anything that nobody asked for.
-    pub fn quiet(&self) -> bool {
+    /// Returns true if the peer has neither closed the connection nor sent unsolicited data.
+    pub fn is_idle(&self) -> bool {
         if self.reader.has_frame() || self.stream.set_nonblocking(true).is_err() {
             return false;
         }
-        let nothing = matches!(self.stream.peek(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock);
-        nothing && self.stream.set_nonblocking(false).is_ok()
+        let no_data = matches!(self.stream.peek(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock);
+        no_data && self.stream.set_nonblocking(false).is_ok()
     }
 }
 
-impl Drop for Secure {
+impl Drop for SecureConnection {
     fn drop(&mut self) {
         let _ = self.stream.shutdown(Shutdown::Both);
     }

@@ -1,12 +1,14 @@
-//! Answers the other nodes' daemons and engines, and passes on the connections that engines open to each other.
+//! The control server. It responds to the daemons and engines of other nodes, and hands over
+//! replication connections.
 //!
-//! Accepting on several addresses, within bounds: one thread waits on all of them, each connection gets a thread.
+//! One thread accepts connections on all addresses, within limits, and each connection gets its own
+//! thread.
 
 use super::message::{Preface, PrefaceError};
-use super::secure::{MessageKind, Secure, SecureError};
-use super::{Identity, Keys, Serials, limits};
+use super::secure::{MessageKind, SecureConnection, SecureError};
+use super::{NodeIdentity, Serials, SharedKeys, limits};
 use crate::NodeId;
-use fsrepl::places::{self, PortSlots, Quiet};
+use fsrepl::connection_limiter::{self, LogRateLimiter, PortSlots};
 use fsrepl::wire::{Channel, HandshakeError};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -20,137 +22,143 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Who asks: has proved that it holds a key of this cluster, and says that it is this node.
+/// The sender of a request. It has proved a key of this cluster, but its node identity is
+/// self-declared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// The node; none for a tool.
+    /// The calling node, or `None` for a tool.
     pub node: Option<NodeId>,
-    /// What it calls itself.
+    /// The name that the caller declared.
     pub name: String,
-    /// From where.
+    /// The caller's address.
     pub from: SocketAddr,
 }
 
-/// Answers one request. Called from many threads; may take its time, since others do not wait for it.
+/// Handles one request. It is called from many threads and may block without delaying other
+/// connections.
 pub type Handler = Arc<dyn Fn(&Caller, Vec<u8>) -> Vec<u8> + Send + Sync>;
 
-/// Takes over the connection of an engine to the engine of this module, right behind the preface. Nothing is proved yet, and
-/// how many there are is not bounded here: a deadline and a limit are the taker's.
-pub type Replication = Arc<dyn Fn(&str, TcpStream) + Send + Sync>;
+/// Takes over a replication connection for the named module, directly after the preface.
+///
+/// The connection is unauthenticated and no longer counted, so the callback must enforce its own
+/// deadline and limit.
+pub type ReplicationHandler = Arc<dyn Fn(&str, TcpStream) + Send + Sync>;
 
-/// Serves until it is dropped.
+/// Serves requests until it is dropped.
 pub struct Server {
     acceptor: Acceptor,
 }
 
 struct Dispatcher {
-    me: Identity,
-    keys: Keys,
+    me: NodeIdentity,
+    keys: SharedKeys,
     serials: Serials,
     handler: Handler,
-    replication: Replication,
-    nonsense: Quiet,
-    refused: Quiet,
+    replication: ReplicationHandler,
+    invalid_log: LogRateLimiter,
+    refusal_log: LogRateLimiter,
 }
 
 impl Server {
-    /// Listens on all networks of this node. `friends`: the addresses of the other ones. An address that the host does not have yet is served when it has it.
+    /// Listens on all networks of this node. `trusted` lists the addresses of the other nodes. A
+    /// local address that is not configured yet is served once it appears.
     ///
     /// # Errors
-    /// Names the address that cannot be listened on, and why.
+    /// Fails if an address cannot be bound. The error names the address and the cause.
     pub fn start(
         binds: &[SocketAddr],
-        friends: &[IpAddr],
-        me: Identity,
-        (keys, serials): (Keys, Serials),
+        trusted: &[IpAddr],
+        me: NodeIdentity,
+        (keys, serials): (SharedKeys, Serials),
         handler: Handler,
-        replication: Replication,
+        replication: ReplicationHandler,
     ) -> io::Result<Server> {
-        let desk = Arc::new(Dispatcher {
+        let dispatcher = Arc::new(Dispatcher {
             me,
             keys,
             serials,
             handler,
             replication,
-            nonsense: Quiet::default(),
-            refused: Quiet::default(),
+            invalid_log: LogRateLimiter::default(),
+            refusal_log: LogRateLimiter::default(),
         });
         let acceptor = Acceptor::start(
             "control",
             binds,
-            limits::CONNECTIONS,
-            friends,
-            Arc::new(move |arrival| desk.take(arrival)),
+            limits::MAX_CONNECTIONS,
+            trusted,
+            Arc::new(move |connection| dispatcher.dispatch(connection)),
         )?;
         Ok(Server { acceptor })
     }
 
-    /// Where it listens.
+    /// Returns the listening addresses.
     pub fn addresses(&self) -> &[SocketAddr] {
         self.acceptor.addresses()
     }
 
-    /// Control connections of now.
+    /// Returns the current number of control connections.
     pub fn connections(&self) -> usize {
         self.acceptor.connections()
     }
 }
 
 impl Dispatcher {
-    fn take(&self, arrival: Arrival) {
-        let (stream, from, mut place) = arrival.split();
+    fn dispatch(&self, connection: NewConnection) {
+        let (stream, from, mut slot) = connection.split();
         match Preface::read(&stream, limits::PREFACE_TIMEOUT) {
-            Ok(Preface::Control) => match self.meet(stream, from) {
-                Ok((secure, caller)) if place.promote(secure.stream()) => {
-                    self.serve(secure, &caller, place)
+            Ok(Preface::Control) => match self.authenticate(stream, from) {
+                Ok((secure, caller)) if slot.promote(secure.stream()) => {
+                    self.serve(secure, &caller, slot)
                 }
                 Ok((_, caller)) => {
-                    if let Some(unsaid) = self.refused.say() {
+                    if let Some(suppressed) = self.refusal_log.try_log() {
                         tracing::warn!(
                             ?caller,
-                            unsaid,
-                            "too many connections at once: one was closed"
+                            suppressed,
+                            "closed a connection: too many concurrent connections"
                         );
                     }
                 }
-                Err(why) => {
-                    if let Some(unsaid) = self.refused.say() {
-                        tracing::warn!(%from, unsaid, "a connection was refused: {why}");
+                Err(err) => {
+                    if let Some(suppressed) = self.refusal_log.try_log() {
+                        tracing::warn!(%from, suppressed, "refused a connection: {err}");
                     }
                 }
             },
             Ok(Preface::Replication { module }) => {
-                drop(place);
+                drop(slot);
                 (self.replication)(&module, stream);
             }
-            // Who raced on several networks and won elsewhere closes without a word, as do checks of ports.
-            Err(PrefaceError::Silent) => {}
-            Err(why) => {
-                if let Some(unsaid) = self.nonsense.say() {
-                    tracing::warn!(%from, unsaid, "a connection was closed: {why}");
+            // Port checks, and clients whose attempt on another network won, close without sending
+            // data.
+            Err(PrefaceError::Empty) => {}
+            Err(err) => {
+                if let Some(suppressed) = self.invalid_log.try_log() {
+                    tracing::warn!(%from, suppressed, "closed a connection: {err}");
                 }
             }
         }
     }
 
-    fn meet(
+    fn authenticate(
         &self,
         stream: TcpStream,
         from: SocketAddr,
-    ) -> Result<(Secure, Caller), HandshakeError> {
+    ) -> Result<(SecureConnection, Caller), HandshakeError> {
         let deadline = Instant::now() + limits::HANDSHAKE_TIMEOUT;
         let mut caller = None;
-        let (secure, _) = Secure::accept(
+        let (secure, _) = SecureConnection::accept(
             stream,
             &self.keys.auth(),
             Channel::Control,
             deadline,
             |hello| {
-                let Some(other) = Identity::decode(hello) else {
-                    return Err("the hello cannot be read: versions differ".into());
+                let Some(other) = NodeIdentity::decode(hello) else {
+                    return Err("invalid hello; the versions may differ".into());
                 };
-                if let Some(objection) = self.me.objection(&other, &self.serials) {
-                    return Err(objection);
+                if let Some(reason) = self.me.refusal_reason(&other, &self.serials) {
+                    return Err(reason);
                 }
                 caller = Some(Caller {
                     node: other.node,
@@ -164,104 +172,114 @@ impl Dispatcher {
         Ok((secure, caller))
     }
 
-    fn serve(&self, mut secure: Secure, caller: &Caller, _place: Place) {
-        match self.answer_all(&mut secure, caller) {
+    fn serve(&self, mut secure: SecureConnection, caller: &Caller, _slot: ConnectionSlot) {
+        match self.handle_requests(&mut secure, caller) {
             SecureError::Timeout => {}
             SecureError::Wire(error) => {
-                tracing::debug!(?caller, %error, "a control connection has ended")
+                tracing::debug!(?caller, %error, "a control connection closed")
             }
             error => {
-                if let Some(unsaid) = self.refused.say() {
-                    tracing::warn!(?caller, unsaid, "a control connection was closed: {error}");
+                if let Some(suppressed) = self.refusal_log.try_log() {
+                    tracing::warn!(?caller, suppressed, "closed a control connection: {error}");
                 }
             }
         }
     }
 
-    /// One request after another, until the connection ends.
-    fn answer_all(&self, secure: &mut Secure, caller: &Caller) -> SecureError {
+    /// Handles requests until the connection fails or closes.
+    fn handle_requests(&self, secure: &mut SecureConnection, caller: &Caller) -> SecureError {
         loop {
-            if let Err(error) = self.answer_one(secure, caller) {
+            if let Err(error) = self.handle_request(secure, caller) {
                 return error;
             }
         }
     }
 
-    fn answer_one(&self, secure: &mut Secure, caller: &Caller) -> Result<(), SecureError> {
-        secure.wait(Instant::now() + limits::SERVER_IDLE)?;
+    fn handle_request(
+        &self,
+        secure: &mut SecureConnection,
+        caller: &Caller,
+    ) -> Result<(), SecureError> {
+        secure.wait_for_message(Instant::now() + limits::SERVER_IDLE_TIMEOUT)?;
         let message = secure.recv(Instant::now() + limits::REQUEST_TIMEOUT)?;
-        let (kind, answer) = match message.kind {
+        let (kind, response) = match message.kind {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
             MessageKind::Request => {
-                // Whatever is logged while it is answered names it.
+                // The span identifies the request in everything that is logged while it is handled.
                 let request =
                     tracing::info_span!("request", from = caller.name, number = message.number);
                 (
-                    MessageKind::Answer,
+                    MessageKind::Response,
                     request.in_scope(|| (self.handler)(caller, message.bytes)),
                 )
             }
-            MessageKind::Answer | MessageKind::Pong => {
-                return Err(SecureError::Malformed("an answer to nothing"));
+            MessageKind::Response | MessageKind::Pong => {
+                return Err(SecureError::Malformed("unsolicited response"));
             }
         };
         secure.send(
             kind,
             message.number,
-            &answer,
-            Instant::now() + limits::ANSWER_TIMEOUT,
+            &response,
+            Instant::now() + limits::RESPONSE_TIMEOUT,
         )
     }
 }
 
-/// Pause when nothing can be accepted (no descriptors left): trying at once would burn a core.
-const BREATH: Duration = Duration::from_millis(50);
+/// Delay after a failed accept, for example when descriptors are exhausted. Retrying immediately
+/// would spin.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Takes a connection over, in a thread of its own.
-pub type Take = dyn Fn(Arrival) + Send + Sync;
+/// Handles a new connection on its own thread.
+pub type ConnectionHandler = dyn Fn(NewConnection) + Send + Sync;
 
-/// Counts connections and can end them.
-struct Book {
-    /// Connections that have proved something, at most.
-    most: usize,
-    strangers: Arc<PortSlots>,
+/// Counts the connections and allows them to be shut down.
+struct ConnectionTable {
+    /// The maximum number of authenticated connections.
+    max_connections: usize,
+    unauthenticated: Arc<PortSlots>,
     streams: Mutex<HashMap<u64, Weak<TcpStream>>>,
-    ended: AtomicBool,
-    full: Quiet,
+    stopping: AtomicBool,
+    overload_log: LogRateLimiter,
 }
 
-/// A connection that has just come.
-pub struct Arrival {
+/// A newly accepted connection.
+pub struct NewConnection {
     /// The socket, in blocking mode.
     pub stream: TcpStream,
-    /// From where.
+    /// The client's address.
     pub from: SocketAddr,
-    place: Place,
+    slot: ConnectionSlot,
 }
 
-impl Arrival {
-    /// The stream, and its place, which counts it as a stranger until it is promoted, and as a connection until it is dropped.
-    pub fn split(self) -> (TcpStream, SocketAddr, Place) {
-        (self.stream, self.from, self.place)
+impl NewConnection {
+    /// Returns the stream, the client's address and the slot. The slot counts as unauthenticated
+    /// until it is promoted, and is released on drop.
+    pub fn split(self) -> (TcpStream, SocketAddr, ConnectionSlot) {
+        (self.stream, self.from, self.slot)
     }
 }
 
-/// A connection's place in the book.
-pub struct Place {
-    book: Arc<Book>,
-    stranger: Option<places::PortSlot>,
+/// A connection's entry in the connection table.
+pub struct ConnectionSlot {
+    table: Arc<ConnectionTable>,
+    unauthenticated_slot: Option<connection_limiter::PortSlot>,
     number: Option<u64>,
 }
 
-impl Place {
-    /// The other end has proved its key. `false`: there is no room for more, or the end has come; the connection must be closed. While the place is
-    /// kept, the end of the acceptor shuts `stream` down.
+impl ConnectionSlot {
+    /// Marks the connection as authenticated. While the slot exists, dropping the acceptor shuts
+    /// `stream` down.
+    ///
+    /// Returns false if the limit is reached or the acceptor is stopping. The caller must then
+    /// close the connection.
     pub fn promote(&mut self, stream: &Arc<TcpStream>) -> bool {
-        if let Some(place) = self.stranger.take() {
-            place.known();
+        if let Some(slot) = self.unauthenticated_slot.take() {
+            slot.mark_trusted();
         }
-        let mut streams = self.book.streams.lock();
-        if self.book.ended.load(Ordering::SeqCst) || streams.len() >= self.book.most {
+        let mut streams = self.table.streams.lock();
+        if self.table.stopping.load(Ordering::SeqCst) || streams.len() >= self.table.max_connections
+        {
             return false;
         }
         let mut number = streams.len() as u64;
@@ -274,39 +292,42 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         if let Some(number) = self.number {
-            self.book.streams.lock().remove(&number);
+            self.table.streams.lock().remove(&number);
         }
     }
 }
 
-/// Accepts until it is dropped; then all connections that have a place are shut down. Threads of connections end by themselves.
+/// Accepts connections until it is dropped, and then shuts down all authenticated connections.
+/// Their threads exit on their own.
 pub struct Acceptor {
-    book: Arc<Book>,
+    table: Arc<ConnectionTable>,
     addresses: Vec<SocketAddr>,
     wake: UnixStream,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Acceptor {
-    /// Listens on all of `binds` (each once), or on none. `most` connections may have proved something at a time; `friends` are known before
-    /// they have.
+    /// Listens on each distinct address of `binds`, and fails if any cannot be bound.
+    ///
+    /// At most `max_connections` connections may be authenticated at a time. Addresses in `trusted`
+    /// are protected from eviction before they have authenticated.
     pub fn start(
         name: &str,
         binds: &[SocketAddr],
-        most: usize,
-        friends: &[IpAddr],
-        take: Arc<Take>,
+        max_connections: usize,
+        trusted: &[IpAddr],
+        on_connection: Arc<ConnectionHandler>,
     ) -> io::Result<Acceptor> {
         let mut listeners = Vec::new();
         for (at, bind) in binds.iter().enumerate() {
             if !binds[..at].contains(bind) {
-                let told = |error: io::Error| {
+                let with_context = |error: io::Error| {
                     io::Error::new(error.kind(), format!("cannot listen on {bind}: {error}"))
                 };
-                listeners.push(super::listen(*bind).map_err(told)?);
+                listeners.push(super::listen(*bind).map_err(with_context)?);
             }
         }
         let addresses = listeners
@@ -314,56 +335,64 @@ impl Acceptor {
             .map(TcpListener::local_addr)
             .collect::<io::Result<_>>()?;
         let (wake, woken) = UnixStream::pair()?;
-        let (strangers, streams) = (
-            PortSlots::new(limits::STRANGERS, limits::STRANGERS_EACH),
+        let (unauthenticated, streams) = (
+            PortSlots::new(
+                limits::MAX_UNAUTHENTICATED,
+                limits::MAX_UNAUTHENTICATED_PER_SOURCE,
+            ),
             Mutex::default(),
         );
-        strangers.know(friends.iter().copied());
-        let book = Arc::new(Book {
-            most,
-            strangers,
+        unauthenticated.trust(trusted.iter().copied());
+        let table = Arc::new(ConnectionTable {
+            max_connections,
+            unauthenticated,
             streams,
-            ended: AtomicBool::new(false),
-            full: Quiet::default(),
+            stopping: AtomicBool::new(false),
+            overload_log: LogRateLimiter::default(),
         });
-        let accepting = book.clone();
+        let accepting = table.clone();
         let thread = std::thread::Builder::new()
             .name(format!("{name}-accept"))
-            .spawn(move || accept(&accepting, &listeners, &woken, &take))?;
+            .spawn(move || accept_loop(&accepting, &listeners, &woken, &on_connection))?;
         Ok(Acceptor {
-            book,
+            table,
             addresses,
             wake,
             thread: Some(thread),
         })
     }
 
-    /// Where it listens: of interest when a port was 0.
+    /// Returns the listening addresses. This is useful if a port was 0.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Connections that have a place.
+    /// Returns the number of authenticated connections.
     pub fn connections(&self) -> usize {
-        self.book.streams.lock().len()
+        self.table.streams.lock().len()
     }
 }
 
 impl Drop for Acceptor {
     fn drop(&mut self) {
-        self.book.ended.store(true, Ordering::SeqCst);
+        self.table.stopping.store(true, Ordering::SeqCst);
         let _ = self.wake.write_all(&[0]);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-        for stream in self.book.streams.lock().values().filter_map(Weak::upgrade) {
+        for stream in self.table.streams.lock().values().filter_map(Weak::upgrade) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 }
 
-fn accept(book: &Arc<Book>, listeners: &[TcpListener], woken: &UnixStream, take: &Arc<Take>) {
-    while !book.ended.load(Ordering::SeqCst) {
+fn accept_loop(
+    table: &Arc<ConnectionTable>,
+    listeners: &[TcpListener],
+    woken: &UnixStream,
+    on_connection: &Arc<ConnectionHandler>,
+) {
+    while !table.stopping.load(Ordering::SeqCst) {
         let mut fds: Vec<PollFd<'_>> = listeners
             .iter()
             .map(|listener| PollFd::new(listener, PollFlags::IN))
@@ -372,13 +401,13 @@ fn accept(book: &Arc<Book>, listeners: &[TcpListener], woken: &UnixStream, take:
         match poll(&mut fds, None) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => {
-                tracing::error!(%error, "waiting for connections failed");
-                std::thread::sleep(BREATH);
+                tracing::error!(%error, "failed to wait for connections");
+                std::thread::sleep(ACCEPT_BACKOFF);
             }
         }
         for listener in listeners {
             match listener.accept() {
-                Ok((stream, from)) => welcome(book, stream, from, take),
+                Ok((stream, from)) => spawn_connection(table, stream, from, on_connection),
                 Err(error)
                     if matches!(
                         error.kind(),
@@ -386,44 +415,42 @@ fn accept(book: &Arc<Book>, listeners: &[TcpListener], woken: &UnixStream, take:
                     ) => {}
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
-                    if let Some(unsaid) = book.full.say() {
-                        tracing::warn!(%error, unsaid, "a connection cannot be accepted");
+                    if let Some(suppressed) = table.overload_log.try_log() {
+                        tracing::warn!(%error, suppressed, "failed to accept a connection");
                     }
-                    std::thread::sleep(BREATH);
+                    std::thread::sleep(ACCEPT_BACKOFF);
                 }
             }
         }
     }
 }
 
-fn welcome(book: &Arc<Book>, stream: TcpStream, from: SocketAddr, take: &Arc<Take>) {
-    let Some(stranger) = book.strangers.take(from.ip(), &stream) else {
-        if let Some(unsaid) = book.full.say() {
-            tracing::warn!(%from, unsaid, "too many connections that say nothing: one more was closed");
+fn spawn_connection(
+    table: &Arc<ConnectionTable>,
+    stream: TcpStream,
+    from: SocketAddr,
+    on_connection: &Arc<ConnectionHandler>,
+) {
+    let Some(unauthenticated_slot) = table.unauthenticated.acquire(from.ip(), &stream) else {
+        if let Some(suppressed) = table.overload_log.try_log() {
+            tracing::warn!(%from, suppressed, "closed a connection: too many unauthenticated connections");
         }
         return;
     };
-    let place = Place {
-        book: book.clone(),
-        stranger: Some(stranger),
+    let slot = ConnectionSlot {
+        table: table.clone(),
+        unauthenticated_slot: Some(unauthenticated_slot),
         number: None,
     };
     if stream.set_nonblocking(false).is_err() {
         return;
     }
-    let (take, arrival) = (
-        take.clone(),
-        Arrival {
-            stream,
-            from,
-            place,
-        },
-    );
+    let (on_connection, connection) = (on_connection.clone(), NewConnection { stream, from, slot });
     if let Err(error) = std::thread::Builder::new()
         .name("connection".into())
-        .spawn(move || take(arrival))
-        && let Some(unsaid) = book.full.say()
+        .spawn(move || on_connection(connection))
+        && let Some(suppressed) = table.overload_log.try_log()
     {
-        tracing::warn!(%error, %from, unsaid, "no thread for a connection: it was closed");
+        tracing::warn!(%error, %from, suppressed, "closed a connection: failed to start its thread");
     }
 }

@@ -1,4 +1,4 @@
-use super::secure::{MessageKind, Secure};
+use super::secure::{MessageKind, SecureConnection};
 use super::*;
 use crate::NodeId;
 use crossbeam::channel::{Receiver, unbounded};
@@ -8,10 +8,10 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Nothing takes this long; what does not come in this time does not come.
-const LONG: Duration = Duration::from_secs(60);
+/// A timeout that no successful operation reaches.
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn keys(numbers: &[u8]) -> Keys {
+fn keys(numbers: &[u8]) -> SharedKeys {
     KeyRing::new(
         numbers
             .iter()
@@ -22,11 +22,12 @@ fn keys(numbers: &[u8]) -> Keys {
     .into()
 }
 
-fn node(number: u16) -> Identity {
-    Identity::node("demo", NodeId(number), format!("node{number}"))
+fn node(number: u16) -> NodeIdentity {
+    NodeIdentity::node("demo", NodeId(number), format!("node{number}"))
 }
 
-/// Echoes, after as many milliseconds as the first byte says.
+/// Returns a handler that echoes the request after a delay. The first byte gives the delay in
+/// milliseconds.
 fn echo() -> Handler {
     Arc::new(|caller, bytes| {
         if let Some(&pause) = bytes.first() {
@@ -36,11 +37,11 @@ fn echo() -> Handler {
     })
 }
 
-fn engines() -> (Replication, Receiver<(String, TcpStream)>) {
-    let (tell, hear) = unbounded();
+fn replication_handler() -> (ReplicationHandler, Receiver<(String, TcpStream)>) {
+    let (sender, receiver) = unbounded();
     (
-        Arc::new(move |module, stream| tell.send((module.to_owned(), stream)).unwrap()),
-        hear,
+        Arc::new(move |module, stream| sender.send((module.to_owned(), stream)).unwrap()),
+        receiver,
     )
 }
 
@@ -52,7 +53,7 @@ fn server(binds: &[&str], numbers: &[u8]) -> Server {
         node(1),
         (keys(numbers), Serials::default()),
         echo(),
-        engines().0,
+        replication_handler().0,
     )
     .unwrap()
 }
@@ -61,15 +62,15 @@ fn client(addresses: &[SocketAddr], numbers: &[u8]) -> Client {
     Client::new(node(0), Some(NodeId(1)), addresses.to_vec(), keys(numbers))
 }
 
-/// Takes connections and says nothing: a network that swallows everything.
-fn swallower() -> (TcpListener, SocketAddr) {
+/// Returns a listener that never responds, which simulates a network that drops all traffic.
+fn black_hole() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.4:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
 
 #[test]
-fn many_threads_get_their_own_answers() {
+fn concurrent_calls_get_matching_responses() {
     let server = server(&["127.0.0.2:0", "127.0.0.3:0"], &[1]);
     let client = client(server.addresses(), &[1]);
     std::thread::scope(|scope| {
@@ -79,7 +80,7 @@ fn many_threads_get_their_own_answers() {
                 for round in 0..20u8 {
                     let request = [(thread + round) % 3, thread, round];
                     assert_eq!(
-                        client.call(&request, LONG).unwrap(),
+                        client.call(&request, LONG_TIMEOUT).unwrap(),
                         [b"node0:", &request[..]].concat()
                     );
                 }
@@ -90,56 +91,64 @@ fn many_threads_get_their_own_answers() {
 }
 
 #[test]
-fn messages_up_to_the_bound_travel_and_longer_ones_do_not() {
+fn message_size_limit_is_enforced() {
     let server = server(&["127.0.0.2:0"], &[1]);
     let client = client(server.addresses(), &[1]);
-    for length in [0, 1, limits::PART, limits::PART + 1, limits::MESSAGE - 6] {
+    for length in [
+        0,
+        1,
+        limits::MAX_PART_BYTES,
+        limits::MAX_PART_BYTES + 1,
+        limits::MAX_MESSAGE_BYTES - 6,
+    ] {
         assert_eq!(
-            client.call(&vec![0; length], LONG).unwrap().len(),
+            client.call(&vec![0; length], LONG_TIMEOUT).unwrap().len(),
             length + 6,
             "{length}"
         );
     }
     assert_eq!(
-        client.call(&vec![0; limits::MESSAGE + 1], LONG),
-        Err(CallError::TooLong(limits::MESSAGE + 1))
+        client.call(&vec![0; limits::MAX_MESSAGE_BYTES + 1], LONG_TIMEOUT),
+        Err(CallError::TooLong(limits::MAX_MESSAGE_BYTES + 1))
     );
-    // The answer does not fit: the connection ends, and the next call has a new one.
+    // The response exceeds the limit, so the connection is closed and the next call opens a new
+    // one.
     assert!(matches!(
-        client.call(&vec![0; limits::MESSAGE], LONG),
+        client.call(&vec![0; limits::MAX_MESSAGE_BYTES], LONG_TIMEOUT),
         Err(CallError::Interrupted(_))
     ));
-    assert_eq!(client.call(b"\0", LONG).unwrap(), b"node0:\0");
+    assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
 }
 
 #[test]
-fn a_late_answer_is_nobodys() {
+fn late_response_is_discarded() {
     let server = server(&["127.0.0.2:0"], &[1]);
     let client = client(server.addresses(), &[1]);
-    assert_eq!(client.call(b"\0", LONG).unwrap(), b"node0:\0");
+    assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
     assert_eq!(
         client.call(b"\xff late", Duration::from_millis(50)),
         Err(CallError::Timeout)
     );
-    assert_eq!(client.call(b"\0", LONG).unwrap(), b"node0:\0");
+    assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
 }
 
 #[test]
-fn a_dead_network_does_not_hold_the_other_one_up() {
+fn dead_network_does_not_block_working_one() {
     let server = server(&["127.0.0.3:0"], &[1]);
-    let (_silent, dead) = swallower();
+    let (_silent, dead) = black_hole();
     let closed: SocketAddr = "127.0.0.5:9".parse().unwrap();
     let started = Instant::now();
     let client = client(&[dead, closed, server.addresses()[0]], &[1]);
     for _ in 0..3 {
-        assert_eq!(client.call(b"\0", LONG).unwrap(), b"node0:\0");
-        client.hang_up();
+        assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
+        client.close_idle();
     }
-    assert!(started.elapsed() < LONG);
+    assert!(started.elapsed() < LONG_TIMEOUT);
 }
 
-/// A network to `to` that swallows everything once it is cut, as a pulled cable does.
-fn cable(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
+/// Starts a proxy to `to` that silently drops all data once the returned flag is set, like an
+/// unplugged cable.
+fn cuttable_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.4:0").unwrap();
     let (address, cut) = (
         listener.local_addr().unwrap(),
@@ -171,80 +180,83 @@ fn cable(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
 }
 
 #[test]
-fn a_request_is_not_entrusted_to_a_connection_whose_network_was_cut() {
+fn request_avoids_connection_on_cut_network() {
     let server = server(&["127.0.0.3:0"], &[1]);
     let direct = server.addresses()[0];
-    let (first, cut) = cable(direct);
+    let (first, cut) = cuttable_proxy(direct);
     let client = client(&[first, direct], &[1]);
-    assert_eq!(client.call(b"\0", LONG).unwrap(), b"node0:\0");
+    assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
     cut.store(true, Ordering::SeqCst);
-    std::thread::sleep(limits::TRUSTED);
+    std::thread::sleep(limits::PROBE_AFTER_IDLE);
     for _ in 0..3 {
-        assert_eq!(client.call(b"\0", LONG).unwrap(), b"node0:\0");
+        assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
     }
 }
 
 #[test]
-fn nobody_there_is_told_for_each_network() {
-    let (_silent, dead) = swallower();
+fn unreachable_error_lists_every_address() {
+    let (_silent, dead) = black_hole();
     let closed: SocketAddr = "127.0.0.5:9".parse().unwrap();
-    let Err(CallError::Unreachable(told)) =
+    let Err(CallError::Unreachable(message)) =
         client(&[dead, closed], &[1]).call(b"x", Duration::from_millis(400))
     else {
         panic!("unreachable");
     };
     assert!(
-        told.contains("127.0.0.4") && told.contains("127.0.0.5"),
-        "{told}"
+        message.contains("127.0.0.4") && message.contains("127.0.0.5"),
+        "{message}"
     );
     assert!(matches!(
-        client(&[], &[1]).call(b"x", LONG),
+        client(&[], &[1]).call(b"x", LONG_TIMEOUT),
         Err(CallError::Unreachable(_))
     ));
 }
 
 #[test]
-fn a_peer_that_starts_anew_is_found_again() {
+fn client_reconnects_after_peer_restart() {
     let first = server(&["127.0.0.2:0"], &[1]);
     let address = first.addresses()[0];
     let client = client(&[address], &[1]);
-    assert!(client.call(b"\0", LONG).is_ok());
+    assert!(client.call(b"\0", LONG_TIMEOUT).is_ok());
     drop(first);
     assert!(client.call(b"\0", Duration::from_millis(300)).is_err());
     let _second = server(&[&address.to_string()], &[1]);
-    assert!(client.call(b"\0", LONG).is_ok());
+    assert!(client.call(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
-fn other_clusters_nodes_and_keys_are_refused_in_words() {
+fn wrong_cluster_node_or_key_is_refused_with_reason() {
     let server = server(&["127.0.0.2:0"], &[1]);
-    let refusal = |client: Client| match client.call(b"x", LONG) {
-        Err(CallError::Refused(words)) => words,
+    let refusal = |client: Client| match client.call(b"x", LONG_TIMEOUT) {
+        Err(CallError::Refused(reason)) => reason,
         other => panic!("{other:?}"),
     };
     let to = server.addresses().to_vec();
-    let stranger = Identity::node("prod", NodeId(0), "other");
-    let told = refusal(Client::new(
-        stranger,
+    let foreign_identity = NodeIdentity::node("prod", NodeId(0), "other");
+    let message = refusal(Client::new(
+        foreign_identity,
         Some(NodeId(1)),
         to.clone(),
         keys(&[1]),
     ));
-    assert!(told.contains("demo") && told.contains("prod"), "{told}");
-    let told = refusal(Client::new(
+    assert!(
+        message.contains("demo") && message.contains("prod"),
+        "{message}"
+    );
+    let message = refusal(Client::new(
         node(0),
         Some(NodeId(2)),
         to.clone(),
         keys(&[1]),
     ));
-    assert!(told.contains("answered by node node1"), "{told}");
-    let told = refusal(client(&to, &[2]));
-    assert!(told.contains("different keys"), "{told}");
-    assert!(client(&to, &[1]).call(b"\0", LONG).is_ok());
+    assert!(message.contains("answered by node node1"), "{message}");
+    let message = refusal(client(&to, &[2]));
+    assert!(message.contains("different keys"), "{message}");
+    assert!(client(&to, &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
-fn keys_rotate_without_an_interruption() {
+fn keys_rotate_without_interruption() {
     let ring = keys(&[1]);
     let server = Server::start(
         &["127.0.0.2:0".parse().unwrap()],
@@ -252,37 +264,37 @@ fn keys_rotate_without_an_interruption() {
         node(1),
         (ring.clone(), Serials::default()),
         echo(),
-        engines().0,
+        replication_handler().0,
     )
     .unwrap();
-    let ours = keys(&[1]);
+    let client_ring = keys(&[1]);
     let client = Client::new(
         node(0),
         Some(NodeId(1)),
         server.addresses().to_vec(),
-        ours.clone(),
+        client_ring.clone(),
     );
-    for (here, there) in [
+    for (client_keys, server_keys) in [
         (&[1, 2][..], &[1][..]),
         (&[1, 2], &[1, 2]),
         (&[2, 1], &[1, 2]),
         (&[2, 1], &[2]),
         (&[2], &[2]),
     ] {
-        ours.replace(keys(here).ring());
-        ring.replace(keys(there).ring());
-        client.hang_up();
+        client_ring.replace(keys(client_keys).ring());
+        ring.replace(keys(server_keys).ring());
+        client.close_idle();
         assert_eq!(
-            client.call(b"\0", LONG).is_ok(),
-            there.contains(&here[0]),
-            "{here:?} {there:?}"
+            client.call(b"\0", LONG_TIMEOUT).is_ok(),
+            server_keys.contains(&client_keys[0]),
+            "{client_keys:?} {server_keys:?}"
         );
     }
 }
 
 #[test]
-fn an_engines_connection_is_passed_on_untouched() {
-    let (replication, taken) = engines();
+fn replication_connection_is_handed_over_unread() {
+    let (replication, taken) = replication_handler();
     let server = Server::start(
         &["127.0.0.2:0".parse().unwrap()],
         &[],
@@ -294,26 +306,26 @@ fn an_engines_connection_is_passed_on_untouched() {
     .unwrap();
     let stream = connect_replication(server.addresses(), "postgres").unwrap();
     let acceptor = std::thread::spawn(move || {
-        let (module, stream) = taken.recv_timeout(LONG).unwrap();
-        let met = wire::accept(
+        let (module, stream) = taken.recv_timeout(LONG_TIMEOUT).unwrap();
+        let handshake = wire::accept(
             &stream,
             &keys(&[1]).auth(),
-            Instant::now() + LONG,
+            Instant::now() + LONG_TIMEOUT,
             |_, hello| Ok(hello.to_vec()),
         )
         .unwrap();
-        (module, met.channel, stream)
+        (module, handshake.channel, stream)
     });
-    let met = wire::connect(
+    let handshake = wire::connect(
         &stream,
         &keys(&[1]).auth(),
         Channel::Ordered,
         b"hello",
-        Instant::now() + LONG,
+        Instant::now() + LONG_TIMEOUT,
     )
     .unwrap();
-    assert_eq!(met.peer_hello, b"hello");
-    let (module, channel, _kept) = acceptor.join().unwrap();
+    assert_eq!(handshake.peer_hello, b"hello");
+    let (module, channel, _stream) = acceptor.join().unwrap();
     assert_eq!((module.as_str(), channel), ("postgres", Channel::Ordered));
     assert!(connect_replication(server.addresses(), "../etc").is_err());
     let (_silent, closed) = (0, "127.0.0.5:9".parse().unwrap());
@@ -327,7 +339,7 @@ fn an_engines_connection_is_passed_on_untouched() {
 }
 
 #[test]
-fn hostile_bytes_close_their_own_connection_and_nothing_else() {
+fn garbage_closes_only_its_own_connection() {
     let server = server(&["127.0.0.2:0"], &[1]);
     let to = server.addresses()[0];
     let hello: Vec<u8> = message::Preface::Control.encode().unwrap();
@@ -352,21 +364,23 @@ fn hostile_bytes_close_their_own_connection_and_nothing_else() {
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let _ = stream.read_to_end(&mut Vec::new());
     }
-    assert!(client(&[to], &[1]).call(b"\0", LONG).is_ok());
+    assert!(client(&[to], &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
-fn a_witness_connection_is_refused_on_this_port_and_unasked_answers_end_it() {
+fn witness_channel_and_unsolicited_responses_are_rejected() {
     let server = server(&["127.0.0.2:0"], &[1]);
     let open = |channel| {
         let stream = TcpStream::connect(server.addresses()[0]).unwrap();
-        message::Preface::Control.write(&stream, LONG).unwrap();
-        Secure::connect(
+        message::Preface::Control
+            .write(&stream, LONG_TIMEOUT)
+            .unwrap();
+        SecureConnection::connect(
             stream,
             &keys(&[1]).auth(),
             channel,
             &node(0).encode(),
-            Instant::now() + LONG,
+            Instant::now() + LONG_TIMEOUT,
         )
     };
     assert!(
@@ -378,70 +392,70 @@ fn a_witness_connection_is_refused_on_this_port_and_unasked_answers_end_it() {
     );
     let (mut secure, _) = open(Channel::Control).unwrap();
     secure
-        .send(MessageKind::Ping, 3, b"", Instant::now() + LONG)
+        .send(MessageKind::Ping, 3, b"", Instant::now() + LONG_TIMEOUT)
         .unwrap();
-    let pong = secure.recv(Instant::now() + LONG).unwrap();
+    let pong = secure.recv(Instant::now() + LONG_TIMEOUT).unwrap();
     assert_eq!((pong.kind, pong.number), (MessageKind::Pong, 3));
     secure
-        .send(MessageKind::Answer, 4, b"", Instant::now() + LONG)
+        .send(MessageKind::Response, 4, b"", Instant::now() + LONG_TIMEOUT)
         .unwrap();
-    assert!(secure.recv(Instant::now() + LONG).is_err());
+    assert!(secure.recv(Instant::now() + LONG_TIMEOUT).is_err());
 }
 
 #[test]
-fn silent_connections_are_bounded_and_pass() {
+fn silent_connections_are_limited_and_time_out() {
     let server = server(&["127.0.0.2:0"], &[1]);
     let to = server.addresses()[0];
-    let silent: Vec<TcpStream> = (0..limits::STRANGERS + 8)
+    let silent: Vec<TcpStream> = (0..limits::MAX_UNAUTHENTICATED + 8)
         .map(|_| TcpStream::connect(to).unwrap())
         .collect();
     let closed = |stream: &TcpStream| {
-        stream.set_read_timeout(Some(LONG)).unwrap();
+        stream.set_read_timeout(Some(LONG_TIMEOUT)).unwrap();
         matches!((&*stream).read(&mut [0]), Ok(0) | Err(_))
     };
     assert!(
         silent.iter().all(closed),
-        "each is closed, at once or after its time"
+        "every connection must be closed, immediately or after its timeout"
     );
-    assert!(client(&[to], &[1]).call(b"\0", LONG).is_ok());
+    assert!(client(&[to], &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
-fn an_address_of_another_time_is_listened_on_and_a_taken_one_is_named() {
+fn binds_unassigned_address_and_reports_address_in_use() {
     let server = server(&["127.0.0.2:0", "192.0.2.77:0"], &[1]);
     assert_eq!(server.addresses().len(), 2);
     let taken = server.addresses()[0];
-    let again = Server::start(
+    let err = Server::start(
         &[taken],
         &[],
         node(1),
         (keys(&[1]), Serials::default()),
         echo(),
-        engines().0,
+        replication_handler().0,
     )
     .err()
     .unwrap();
-    assert!(again.to_string().contains(&taken.to_string()), "{again}");
+    assert!(err.to_string().contains(&taken.to_string()), "{err}");
 }
 
 #[test]
-fn names_that_no_configuration_has_are_no_identity() {
-    assert_eq!(Identity::decode(&node(3).encode()), Some(node(3)));
-    let odd = Identity {
+fn identity_with_invalid_name_is_rejected() {
+    assert_eq!(NodeIdentity::decode(&node(3).encode()), Some(node(3)));
+    let with_newline = NodeIdentity {
         name: "a\nb".into(),
         ..node(3)
     };
-    assert_eq!(Identity::decode(&odd.encode()), None);
-    let long = Identity {
-        cluster: "x".repeat(limits::NAME + 1),
+    assert_eq!(NodeIdentity::decode(&with_newline.encode()), None);
+    let long = NodeIdentity {
+        cluster: "x".repeat(limits::MAX_NAME_LEN + 1),
         ..node(3)
     };
-    assert_eq!(Identity::decode(&long.encode()), None);
-    assert_eq!(Identity::decode(b"nonsense"), None);
+    assert_eq!(NodeIdentity::decode(&long.encode()), None);
+    assert_eq!(NodeIdentity::decode(b"nonsense"), None);
 }
 
 #[test]
-fn a_number_grows_whatever_the_clock_says_and_names_its_moment() {
+fn serial_is_monotonic_and_encodes_its_date() {
     let now = next_serial(0);
     assert!(
         now > 1_700_000_000
@@ -449,5 +463,5 @@ fn a_number_grows_whatever_the_clock_says_and_names_its_moment() {
             && next_serial(u32::MAX) == u32::MAX
     );
     assert_eq!(serial_date(1_764_261_836), "2025-11-27T16:43:56Z");
-    assert!(replaced("b", 1_764_261_836).contains("node b on 2025-11-27T"));
+    assert!(replaced_message("b", 1_764_261_836).contains("node b on 2025-11-27T"));
 }

@@ -11,7 +11,7 @@
 //! acknowledged write is lost.
 
 use crate::heartbeat::Profile;
-use crate::replica::{Data, Replica, Right, Role};
+use crate::replica::{DataState, LeaseHolder, Replica, Role};
 use crate::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -32,10 +32,12 @@ pub enum Requirement {
 
 /// Returns what `replica` needs before it may continue alone.
 pub fn requirement(replica: &Replica) -> Requirement {
-    match replica.right {
-        Right::Here => Requirement::Nothing,
-        Right::Quorum if !replica.rebooted && !is_released_secondary(replica) => Requirement::Fence,
-        Right::Quorum | Right::Peer => Requirement::Consent,
+    match replica.lease_holder {
+        LeaseHolder::Here => Requirement::Nothing,
+        LeaseHolder::Quorum if !replica.rebooted && !is_released_secondary(replica) => {
+            Requirement::Fence
+        }
+        LeaseHolder::Quorum | LeaseHolder::Peer => Requirement::Consent,
     }
 }
 
@@ -52,8 +54,8 @@ fn is_released_secondary(replica: &Replica) -> bool {
 /// received the end of the session.
 pub fn may_reclaim_lease(local: &Replica, peer: &Replica) -> bool {
     local.role == Role::Primary
-        && local.data == Data::Uptodate
-        && local.right == Right::Quorum
+        && local.data == DataState::Uptodate
+        && local.lease_holder == LeaseHolder::Quorum
         && local.current == peer.current
         && is_released_secondary(peer)
 }
@@ -138,7 +140,7 @@ impl FenceWait {
     /// Records that the peer is reachable. This defers fencing for a quarter of `hold` at most: a
     /// peer with a failed disk can never record its consent, and must not stop the service.
     pub(super) fn peer_reachable(&mut self, now: Moment, profile: &Profile) {
-        if now.saturating_sub(self.began) < profile.hold / 4 {
+        if now.saturating_sub(self.began) < profile.suspend_timeout / 4 {
             self.peer_refused(now);
         }
     }
@@ -169,7 +171,7 @@ impl FenceWait {
 pub struct Attempt {
     /// When the agent was started.
     pub started: Moment,
-    /// How far it has come.
+    /// The progress of the run.
     pub state: AttemptState,
 }
 
@@ -278,7 +280,7 @@ mod tests {
     fn a_reachable_peer_is_fenced_only_if_it_never_decides() {
         let first_run = |refuses: bool| {
             let mut wait = FenceWait::new(Duration::ZERO, Duration::ZERO, Moment::ZERO);
-            (0..LAN.hold.as_secs()).map(secs).find(|&now| {
+            (0..LAN.suspend_timeout.as_secs()).map(secs).find(|&now| {
                 if refuses {
                     wait.peer_refused(now);
                 } else {

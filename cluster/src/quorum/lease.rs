@@ -1,102 +1,114 @@
-//! Who survives while the witness is away. A pair that gets in sync begins with the right at the primary: the secondary
-//! may not be promoted. When the quorum answers, the pair registers there and the right moves to it, so that either may
-//! claim; when it is away for long, the right moves back. Each move gives up before it takes, on disk:
+//! The failover lease, which determines the node that may continue while the quorum is unreachable.
+//!
+//! When a pair gets in sync, the primary holds the lease and the secondary may not be promoted.
+//! Once the quorum responds, the pair registers with it and the lease moves there, so that either
+//! node may claim it. If the quorum is unreachable for too long, the lease returns to the primary.
+//! In each transfer, the release is durable before the acquisition:
 //!
 //! ```text
-//! to the quorum:    secondary confirms → witness registers → primary gives up → secondary may claim
-//! to the primary:   secondary gives up → primary may go on by itself
+//! to the quorum:   secondary confirms → witness registers → primary releases → secondary may claim
+//! to the primary:  secondary releases → primary may continue without a grant
 //! ```
-//! Driven by the primary's engine, over the session of the pair. Numbers tell late messages from present ones.
+//!
+//! The primary drives the protocol, within one replication session. Round numbers distinguish
+//! delayed messages from current ones.
 
 use super::{QuorumKind, witness};
 use crate::heartbeat::Profile;
-use crate::replica::{Generation, Right};
+use crate::replica::{Generation, LeaseHolder};
 use crate::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Between the two engines, in their session.
+/// A message between the two nodes within one session. Each contains a round number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseMessage {
-    /// To the secondary: record that you may not be promoted, and say so.
+    /// To the secondary: record that it may not be promoted, and confirm.
     Give(u64),
-    /// From the secondary: recorded.
+    /// From the secondary: `Give` has been recorded.
     Given(u64),
-    /// To the secondary: you may claim.
+    /// To the secondary: it may claim the lease from the quorum.
     Take(u64),
-    /// From the secondary: recorded.
+    /// From the secondary: `Take` has been recorded.
     Taken(u64),
 }
 
-/// What happens.
+/// An input to the primary's lease state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
-    /// The witness answered.
+    /// The witness has replied.
     Witness(witness::Reply),
-    /// The tiebreaker answered.
+    /// The tiebreaker has responded to a ping.
     Pong,
-    /// The secondary said.
-    Word(LeaseMessage),
-    /// Time passes.
+    /// A message from the secondary has arrived.
+    Message(LeaseMessage),
+    /// Time has advanced.
     Tick,
 }
 
-/// What to do, in this order.
+/// An action for the caller. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Do {
-    /// Send to the witness.
+pub enum LeaseAction {
+    /// Send the request to the witness.
     Witness(witness::WitnessRequest),
     /// Ping the tiebreaker.
     Ping,
-    /// Send to the secondary.
-    Say(LeaseMessage),
-    /// Record this right, on disk, before what follows.
-    Record(Right),
+    /// Send the message to the secondary.
+    Send(LeaseMessage),
+    /// Durably record the lease holder before performing any later action.
+    Record(LeaseHolder),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The right is here; the quorum is looked for.
-    Survivor,
-    /// The secondary confirms that it claims nothing, after the witness showed this.
+    /// The primary holds the lease and is polling the quorum.
+    HeldByPrimary,
+    /// Waiting for the secondary to confirm that it makes no claim, after the witness reported this
+    /// incarnation and version.
     Confirming { incarnation: Uuid, version: u64 },
-    /// The witness is told.
+    /// The pair is being registered with the witness.
     Registering { incarnation: Uuid, version: u64 },
-    /// The right is at the quorum; the secondary is told until it says so.
+    /// The quorum holds the lease. `Take` is repeated until the secondary confirms it.
     Arming,
-    /// The right is at the quorum, and both know.
+    /// The quorum holds the lease, and both nodes have recorded that.
     Armed,
-    /// The witness is away: the secondary gives up first.
+    /// The lease is returning to the primary. The secondary must release its claim first.
     Disarming,
 }
 
-/// The primary's half. One for each session in sync.
+/// The primary's side of the lease protocol. There is one instance for each in-sync session.
 #[derive(Clone, Debug)]
 pub struct FailoverLease {
     kind: QuorumKind,
     profile: Profile,
-    me: NodeId,
+    local: NodeId,
     peer: NodeId,
     generation: Generation,
     stage: Stage,
-    number: u64,
-    heard: Moment,
-    /// The witness has recorded the pair by then.
-    registered: Moment,
-    asked: Option<Moment>,
-    said: Option<Moment>,
-    /// How long the secondary may take to say that it knows. Longer each time: of many modules on a busy machine the answers come late, and
-    /// each new beginning would make them later.
-    patience: Moment,
+    round: u64,
+    quorum_seen_at: Moment,
+    /// The time by which the witness had recorded the pair.
+    registered_at: Moment,
+    quorum_queried_at: Option<Moment>,
+    message_sent_at: Option<Moment>,
+    /// The time allowed for the secondary to confirm `Take`. It doubles on every expiry, because
+    /// responses are slow on a busy machine with many modules and each restart of the protocol
+    /// would add load.
+    arming_timeout: Moment,
 }
 
 impl FailoverLease {
-    /// The pair has just got in sync: the right is here ([`crate::replica::Identity::close_in`]). Or this daemon, the `epoch`th, has found it
-    /// so: the secondary remembers the numbers of its forerunner, and takes lower ones for late messages.
+    /// Creates the state for a pair that has just got in sync, with the lease at the primary
+    /// ([`crate::replica::Identity::begin_mirroring`]), or that a restarted daemon has found in
+    /// sync.
+    ///
+    /// `epoch` counts the daemon's starts and forms the high bits of the round number. The
+    /// secondary remembers the previous daemon's round numbers and would discard lower ones as
+    /// delayed.
     pub fn new(
         kind: QuorumKind,
         profile: Profile,
-        (me, peer): (NodeId, NodeId),
+        (local, peer): (NodeId, NodeId),
         generation: Generation,
         epoch: u64,
         now: Moment,
@@ -104,26 +116,27 @@ impl FailoverLease {
         FailoverLease {
             kind,
             profile,
-            me,
+            local,
             peer,
             generation,
-            stage: Stage::Survivor,
-            number: epoch << 32,
-            heard: now,
-            registered: now,
-            asked: None,
-            said: None,
-            patience: profile.witness_away * 10,
+            stage: Stage::HeldByPrimary,
+            round: epoch << 32,
+            quorum_seen_at: now,
+            registered_at: now,
+            quorum_queried_at: None,
+            message_sent_at: None,
+            arming_timeout: profile.witness_away * 10,
         }
     }
 
-    /// The quorum has the right and both know: either node can fail.
-    pub fn armed(&self) -> bool {
+    /// Returns true if the quorum holds the lease and both nodes have recorded that, so that either
+    /// node may fail.
+    pub fn is_armed(&self) -> bool {
         self.stage == Stage::Armed
     }
 
-    /// It is not the quorum that is waited for: the two have to agree with each other.
-    pub fn waits_for_peer(&self) -> bool {
+    /// Returns true if progress depends on the peer rather than on the quorum.
+    pub fn is_waiting_for_peer(&self) -> bool {
         self.kind == QuorumKind::None
             || matches!(
                 self.stage,
@@ -131,168 +144,194 @@ impl FailoverLease {
             )
     }
 
-    /// A [`Do::Record`] has failed, so the disk may say either: after a pause the secondary gives up, and all begins again.
-    pub fn not_recorded(&mut self, now: Moment) {
+    /// Handles a failed [`LeaseAction::Record`], after which the disk may hold either value. After
+    /// a delay, the secondary releases its claim and the protocol restarts.
+    pub fn on_record_failed(&mut self, now: Moment) {
         self.disarm(now, &mut Vec::new());
     }
 
-    /// Takes in what happened at `now`; with an answer of the quorum, that may be as early as the question.
-    pub fn step(&mut self, now: Moment, event: &LeaseEvent) -> Vec<Do> {
-        let mut todo = Vec::new();
+    /// Processes an event and returns the actions. For a response from the quorum, `now` may be as
+    /// early as the time of the request.
+    pub fn step(&mut self, now: Moment, event: &LeaseEvent) -> Vec<LeaseAction> {
+        let mut actions = Vec::new();
         match event {
-            LeaseEvent::Witness(reply) => self.heard_witness(now, reply, &mut todo),
+            LeaseEvent::Witness(reply) => self.on_witness_reply(now, reply, &mut actions),
             LeaseEvent::Pong if self.kind == QuorumKind::Tiebreaker => {
-                self.heard = now;
-                self.quorum_answers(now, Uuid::nil(), 0, &mut todo);
+                self.quorum_seen_at = now;
+                self.on_quorum_reachable(now, Uuid::nil(), 0, &mut actions);
             }
-            LeaseEvent::Word(word) => self.heard_word(now, *word, &mut todo),
+            LeaseEvent::Message(message) => self.on_peer_message(now, *message, &mut actions),
             LeaseEvent::Pong | LeaseEvent::Tick => {}
         }
-        self.tick(now, &mut todo);
-        todo
+        self.tick(now, &mut actions);
+        actions
     }
 
-    fn heard_witness(&mut self, now: Moment, reply: &witness::Reply, todo: &mut Vec<Do>) {
-        self.heard = self.heard.max(now);
+    fn on_witness_reply(
+        &mut self,
+        now: Moment,
+        reply: &witness::Reply,
+        actions: &mut Vec<LeaseAction>,
+    ) {
+        self.quorum_seen_at = self.quorum_seen_at.max(now);
         match reply {
             witness::Reply::Known {
                 incarnation,
                 record,
             } => {
-                let stands = |record: &witness::Record| {
+                let is_current = |record: &witness::Record| {
                     record.generation == self.generation && record.in_sync.len() == 2
                 };
                 match self.stage {
-                    // Asked before that.
-                    Stage::Armed if now < self.registered => {}
-                    // It lost its memory, or somebody wrote in it.
-                    Stage::Armed if !record.as_ref().is_some_and(stands) => self.disarm(now, todo),
+                    // The query was sent before the registration.
+                    Stage::Armed if now < self.registered_at => {}
+                    // The witness has lost its records, or the record was modified by another
+                    // party.
+                    Stage::Armed if !record.as_ref().is_some_and(is_current) => {
+                        self.disarm(now, actions)
+                    }
                     Stage::Armed => {}
-                    _ => self.quorum_answers(
+                    _ => self.on_quorum_reachable(
                         now,
                         *incarnation,
                         record.as_ref().map_or(0, |record| record.version),
-                        todo,
+                        actions,
                     ),
                 }
             }
             witness::Reply::Granted { generation } if *generation == self.generation => {
                 if matches!(self.stage, Stage::Registering { .. }) {
-                    self.give_to_quorum(now, todo);
+                    self.transfer_to_quorum(now, actions);
                 }
             }
             _ => {
                 if matches!(self.stage, Stage::Registering { .. }) {
-                    self.stage = Stage::Survivor;
+                    self.stage = Stage::HeldByPrimary;
                 }
             }
         }
     }
 
-    fn quorum_answers(&mut self, now: Moment, incarnation: Uuid, version: u64, todo: &mut Vec<Do>) {
-        if self.stage == Stage::Survivor {
-            self.number += 1;
+    fn on_quorum_reachable(
+        &mut self,
+        now: Moment,
+        incarnation: Uuid,
+        version: u64,
+        actions: &mut Vec<LeaseAction>,
+    ) {
+        if self.stage == Stage::HeldByPrimary {
+            self.round += 1;
             self.stage = Stage::Confirming {
                 incarnation,
                 version,
             };
-            self.say(now, LeaseMessage::Give(self.number), todo);
+            self.send_to_peer(now, LeaseMessage::Give(self.round), actions);
         }
     }
 
-    fn heard_word(&mut self, now: Moment, word: LeaseMessage, todo: &mut Vec<Do>) {
-        match (word, self.stage.clone()) {
+    fn on_peer_message(
+        &mut self,
+        now: Moment,
+        message: LeaseMessage,
+        actions: &mut Vec<LeaseAction>,
+    ) {
+        match (message, self.stage.clone()) {
             (
-                LeaseMessage::Given(number),
+                LeaseMessage::Given(round),
                 Stage::Confirming {
                     incarnation,
                     version,
                 },
-            ) if number == self.number => {
+            ) if round == self.round => {
                 if self.kind == QuorumKind::Witness {
                     self.stage = Stage::Registering {
                         incarnation,
                         version,
                     };
-                    self.asked = None;
+                    self.quorum_queried_at = None;
                 } else {
-                    self.give_to_quorum(now, todo);
+                    self.transfer_to_quorum(now, actions);
                 }
             }
-            (LeaseMessage::Given(number), Stage::Disarming) if number == self.number => {
-                todo.push(Do::Record(Right::Here));
-                self.stage = Stage::Survivor;
+            (LeaseMessage::Given(round), Stage::Disarming) if round == self.round => {
+                actions.push(LeaseAction::Record(LeaseHolder::Here));
+                self.stage = Stage::HeldByPrimary;
             }
-            (LeaseMessage::Taken(number), Stage::Arming) if number == self.number => {
+            (LeaseMessage::Taken(round), Stage::Arming) if round == self.round => {
                 self.stage = Stage::Armed
             }
             _ => {}
         }
     }
 
-    fn give_to_quorum(&mut self, now: Moment, todo: &mut Vec<Do>) {
-        self.registered = now;
-        todo.push(Do::Record(Right::Quorum));
+    fn transfer_to_quorum(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
+        self.registered_at = now;
+        actions.push(LeaseAction::Record(LeaseHolder::Quorum));
         self.stage = Stage::Arming;
-        self.say(now, LeaseMessage::Take(self.number), todo);
+        self.send_to_peer(now, LeaseMessage::Take(self.round), actions);
     }
 
-    fn disarm(&mut self, now: Moment, todo: &mut Vec<Do>) {
-        self.number += 1;
+    fn disarm(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
+        self.round += 1;
         self.stage = Stage::Disarming;
-        self.say(now, LeaseMessage::Give(self.number), todo);
+        self.send_to_peer(now, LeaseMessage::Give(self.round), actions);
     }
 
-    fn say(&mut self, now: Moment, word: LeaseMessage, todo: &mut Vec<Do>) {
-        self.said = Some(now);
-        todo.push(Do::Say(word));
+    fn send_to_peer(&mut self, now: Moment, message: LeaseMessage, actions: &mut Vec<LeaseAction>) {
+        self.message_sent_at = Some(now);
+        actions.push(LeaseAction::Send(message));
     }
 
-    fn tick(&mut self, now: Moment, todo: &mut Vec<Do>) {
-        let away = now.saturating_sub(self.heard) >= self.profile.witness_away;
+    fn tick(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
+        let quorum_unreachable =
+            now.saturating_sub(self.quorum_seen_at) >= self.profile.witness_away;
         match self.stage {
-            Stage::Survivor if self.kind == QuorumKind::None => {
-                self.quorum_answers(now, Uuid::nil(), 0, todo)
+            Stage::HeldByPrimary if self.kind == QuorumKind::None => {
+                self.on_quorum_reachable(now, Uuid::nil(), 0, actions)
             }
-            Stage::Armed | Stage::Arming if away && self.kind != QuorumKind::None => {
-                self.disarm(now, todo)
+            Stage::Armed | Stage::Arming if quorum_unreachable && self.kind != QuorumKind::None => {
+                self.disarm(now, actions)
             }
-            // Its daemon was started anew meanwhile: it does not know what it is to take.
-            Stage::Arming if now.saturating_sub(self.registered) >= self.patience => {
-                self.patience *= 2;
-                self.disarm(now, todo);
+            // The secondary's daemon may have restarted and forgotten the round, so start a new
+            // one.
+            Stage::Arming if now.saturating_sub(self.registered_at) >= self.arming_timeout => {
+                self.arming_timeout *= 2;
+                self.disarm(now, actions);
             }
-            Stage::Registering { .. } if away => self.stage = Stage::Survivor,
+            Stage::Registering { .. } if quorum_unreachable => self.stage = Stage::HeldByPrimary,
             _ => {}
         }
         if self
-            .said
+            .message_sent_at
             .is_some_and(|at| now.saturating_sub(at) >= self.profile.resend)
         {
             match self.stage {
                 Stage::Confirming { .. } | Stage::Disarming => {
-                    self.say(now, LeaseMessage::Give(self.number), todo)
+                    self.send_to_peer(now, LeaseMessage::Give(self.round), actions)
                 }
-                Stage::Arming => self.say(now, LeaseMessage::Take(self.number), todo),
+                Stage::Arming => self.send_to_peer(now, LeaseMessage::Take(self.round), actions),
                 _ => {}
             }
         }
-        self.ask_quorum(now, todo);
+        self.poll_quorum(now, actions);
     }
 
-    fn ask_quorum(&mut self, now: Moment, todo: &mut Vec<Do>) {
+    fn poll_quorum(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
         let register = matches!(self.stage, Stage::Registering { .. });
-        let pause = if register {
+        let interval = if register {
             self.profile.resend
         } else {
-            self.profile.witness_pulse
+            self.profile.witness_poll_interval
         };
-        if self.asked.is_some_and(|at| now.saturating_sub(at) < pause) {
+        if self
+            .quorum_queried_at
+            .is_some_and(|at| now.saturating_sub(at) < interval)
+        {
             return;
         }
         let request = match (self.kind, &self.stage) {
             (QuorumKind::None, _) => return,
-            (QuorumKind::Tiebreaker, _) => Do::Ping,
+            (QuorumKind::Tiebreaker, _) => LeaseAction::Ping,
             (
                 QuorumKind::Witness,
                 &Stage::Registering {
@@ -300,9 +339,9 @@ impl FailoverLease {
                     version,
                 },
             ) => {
-                let in_sync = vec![self.me.min(self.peer), self.me.max(self.peer)];
-                let (generation, primary) = (self.generation, self.me);
-                Do::Witness(witness::WitnessRequest::Register {
+                let in_sync = vec![self.local.min(self.peer), self.local.max(self.peer)];
+                let (generation, primary) = (self.generation, self.local);
+                LeaseAction::Witness(witness::WitnessRequest::Register {
                     incarnation,
                     version,
                     generation,
@@ -310,30 +349,33 @@ impl FailoverLease {
                     in_sync,
                 })
             }
-            (QuorumKind::Witness, _) => Do::Witness(witness::WitnessRequest::Query),
+            (QuorumKind::Witness, _) => LeaseAction::Witness(witness::WitnessRequest::Query),
         };
-        self.asked = Some(now);
-        todo.push(request);
+        self.quorum_queried_at = Some(now);
+        actions.push(request);
     }
 }
 
-/// The secondary's half: what it records and answers. One for each session in sync, from 0.
+/// The secondary's side of the lease protocol. There is one instance for each in-sync session,
+/// starting at round 0.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Follower {
-    given: u64,
+pub struct SecondaryLease {
+    released_round: u64,
 }
 
-impl Follower {
-    /// The right to record, if it changes with this word, and the answer. The record is on disk before the answer leaves.
-    pub fn hear(&mut self, word: LeaseMessage) -> Option<(Right, LeaseMessage)> {
-        match word {
-            LeaseMessage::Give(number) if number >= self.given => {
-                self.given = number;
-                Some((Right::Peer, LeaseMessage::Given(number)))
+impl SecondaryLease {
+    /// Handles a message from the primary. Returns the lease holder to record and the response, or
+    /// `None` if the message is ignored. The record must be durable before the response is sent.
+    pub fn handle_message(&mut self, message: LeaseMessage) -> Option<(LeaseHolder, LeaseMessage)> {
+        match message {
+            LeaseMessage::Give(number) if number >= self.released_round => {
+                self.released_round = number;
+                Some((LeaseHolder::Peer, LeaseMessage::Given(number)))
             }
-            // Only of the latest giving: one that comes late would arm what has been disarmed since.
-            LeaseMessage::Take(number) if number == self.given => {
-                Some((Right::Quorum, LeaseMessage::Taken(number)))
+            // Accept only the latest round. A delayed `Take` would rearm a lease that has since
+            // been disarmed.
+            LeaseMessage::Take(number) if number == self.released_round => {
+                Some((LeaseHolder::Quorum, LeaseMessage::Taken(number)))
             }
             _ => None,
         }

@@ -1,44 +1,49 @@
-//! Who may go on without the other: the questions, the answers, and the witness that remembers.
+//! Arbitration: deciding which node may continue without the other.
 //!
-//! Exactly one holds the right to begin the generation after the current one ([`crate::replica::Right`]): the primary, or
-//! whom the quorum grants it. It is passed on by giving up before taking ([`lease`]), asked for by [`LeadRequest`], given away
-//! for good by [`consent`].
+//! Exactly one party holds the failover lease, which is the right to start the next generation
+//! ([`crate::replica::LeaseHolder`]). It is either the primary, or the quorum, which grants it to
+//! one node. The lease is always released before it is acquired elsewhere ([`lease`]). A node
+//! requests permission with a [`LeadRequest`], and its peer gives it irrevocably with
+//! [`decide_consent`].
 
-mod ask;
 pub mod fence;
 pub mod lease;
+mod request;
 #[cfg(test)]
 mod tests;
 pub mod witness;
 
-pub use ask::{
-    Answer, AskEvent, AskSend, Granter, LeadDecision, LeadRefusal, LeadRequest, PeerQuestion,
-    consent, notice,
+pub use request::{
+    ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, Granter, LeadDecision,
+    LeadRefusal, LeadRequest, decide_consent, witness_notice,
 };
 
 use serde::{Deserialize, Serialize};
 
-/// What decides between two nodes that have lost each other.
+/// The mechanism that arbitrates between two nodes that have lost contact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum QuorumKind {
-    /// Nothing: isolated nodes both go on, and it is resolved by rule when they meet.
+    /// No quorum. Both partitioned nodes continue, and the split brain is resolved by rule when
+    /// they reconnect.
     None,
-    /// Remembers who was granted what: our own small process, or an etcd that holds its records.
+    /// A witness that records its grants: either `understudy witness`, or an etcd cluster that
+    /// stores the same records.
     Witness,
-    /// An address that answers pings. Weaker: it remembers nothing, so where both reach it and not each other, both
-    /// go on.
+    /// An address that responds to pings. It is weaker than a witness because it keeps no records.
+    /// If both nodes can reach it but not each other, both continue.
     Tiebreaker,
 }
 
 impl QuorumKind {
-    /// It remembers what it granted, so that it grants once.
-    pub fn remembers(self) -> bool {
+    /// Returns true if the quorum records its grants, and therefore grants only one of two
+    /// competing claims.
+    pub fn keeps_records(self) -> bool {
         self == QuorumKind::Witness
     }
 
-    /// For sentences.
-    pub fn words(self) -> &'static str {
+    /// Returns a noun phrase for use in messages.
+    pub fn description(self) -> &'static str {
         match self {
             QuorumKind::None => "nobody",
             QuorumKind::Witness => "the witness",

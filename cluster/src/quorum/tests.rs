@@ -1,8 +1,8 @@
-use super::lease::{Do, FailoverLease, Follower, LeaseEvent, LeaseMessage};
+use super::lease::{FailoverLease, LeaseAction, LeaseEvent, LeaseMessage, SecondaryLease};
 use super::witness::{Reply, Witness, WitnessRequest};
 use super::*;
 use crate::heartbeat::Profile;
-use crate::replica::{Candidate, Data, Generation, Replica, Right};
+use crate::replica::{Candidate, DataState, Generation, LeaseHolder, Replica};
 use crate::{Moment, NodeId};
 use std::time::Duration;
 use uuid::Uuid;
@@ -18,24 +18,24 @@ fn ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
 
-/// In sync in generation 1 with the right at the quorum.
+/// Returns a pair that is in sync in generation 1, with the lease at the quorum.
 fn pair() -> (Candidate, Candidate) {
     let mut primary = Replica::first(generation(1));
-    primary.close_in();
+    primary.begin_mirroring();
     let mut secondary = Replica::default();
     secondary.adopt(&primary);
-    primary.right = Right::Quorum;
-    secondary.right = Right::Quorum;
-    let party = |node, replica, serving| Candidate {
+    primary.lease_holder = LeaseHolder::Quorum;
+    secondary.lease_holder = LeaseHolder::Quorum;
+    let candidate = |node, replica, serving| Candidate {
         node: NodeId(node),
         replica,
         willing: true,
         serving,
     };
-    (party(1, primary, true), party(2, secondary, false))
+    (candidate(1, primary, true), candidate(2, secondary, false))
 }
 
-fn registered() -> Witness {
+fn registered_witness() -> Witness {
     let mut witness = Witness::blank(Uuid::from_u128(1));
     let (reply, changed) = witness.handle(MODULE, &register(1, 0, 1));
     assert_eq!(
@@ -72,8 +72,8 @@ fn claim(by: u16, lineage: &[u128], next: u128) -> WitnessRequest {
 }
 
 #[test]
-fn one_claim_wins_and_may_be_repeated() {
-    let mut witness = registered();
+fn first_claim_wins_and_is_idempotent() {
+    let mut witness = registered_witness();
     for changed in [true, false] {
         assert_eq!(
             witness.handle(MODULE, &claim(2, &[1], 2)),
@@ -87,21 +87,21 @@ fn one_claim_wins_and_may_be_repeated() {
     }
     let (reply, _) = witness.handle(MODULE, &claim(1, &[1], 3));
     assert!(matches!(reply, Reply::Refused { record } if record.primary == NodeId(2)));
-    // Old requests, late and twice, change nothing.
+    // Delayed and duplicated requests change nothing.
     let (_, changed) = witness.handle(MODULE, &register(1, 0, 1));
     assert!(!changed);
 }
 
 #[test]
-fn who_went_on_since_may_claim_and_who_was_left_may_not() {
-    let mut witness = registered();
+fn only_up_to_date_node_may_claim() {
+    let mut witness = registered_witness();
     witness.handle(MODULE, &claim(1, &[1], 2));
     assert!(
         matches!(
             witness.handle(MODULE, &claim(2, &[2, 1], 3)).0,
             Reply::Refused { .. }
         ),
-        "not in sync there"
+        "the node is not in sync with the recorded generation"
     );
     assert!(matches!(
         witness.handle(MODULE, &claim(1, &[4, 2], 5)).0,
@@ -110,13 +110,13 @@ fn who_went_on_since_may_claim_and_who_was_left_may_not() {
 }
 
 #[test]
-fn a_blank_witness_refuses_until_a_pair_in_sync_registers_with_it() {
+fn blank_witness_grants_nothing_until_pair_registers() {
     let mut witness = Witness::blank(Uuid::from_u128(2));
     assert_eq!(witness.handle(MODULE, &claim(1, &[1], 2)).0, Reply::Blank);
     assert_eq!(
         witness.handle(MODULE, &register(1, 0, 1)).0,
         Reply::Blank,
-        "meant for the memory that was lost"
+        "the request refers to the previous incarnation"
     );
     assert_eq!(witness.handle(MODULE, &register(1, 3, 1)).0, Reply::Blank);
     assert!(matches!(
@@ -130,8 +130,8 @@ fn a_blank_witness_refuses_until_a_pair_in_sync_registers_with_it() {
 }
 
 #[test]
-fn a_pair_in_sync_stands_against_any_record_but_not_against_a_newer_one() {
-    let mut witness = registered();
+fn registration_overrides_only_the_observed_record_version() {
+    let mut witness = registered_witness();
     witness.handle(MODULE, &claim(2, &[1], 9));
     assert!(matches!(
         witness.handle(MODULE, &register(1, 1, 4)).0,
@@ -144,9 +144,9 @@ fn a_pair_in_sync_stands_against_any_record_but_not_against_a_newer_one() {
 }
 
 #[test]
-fn requests_without_bounds_are_malformed() {
-    let mut witness = registered();
-    let lineage = vec![generation(1); witness::LINEAGE + 1];
+fn empty_or_oversized_lineage_is_malformed() {
+    let mut witness = registered_witness();
+    let lineage = vec![generation(1); witness::MAX_LINEAGE + 1];
     assert_eq!(
         witness
             .handle(
@@ -166,12 +166,12 @@ fn requests_without_bounds_are_malformed() {
     );
 }
 
-fn ask(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequest {
-    let next = from.replica.intend(generation(next));
+fn start_request(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequest {
+    let next = from.replica.record_intent(generation(next));
     LeadRequest::new(
         kind,
         LAN,
-        PeerQuestion {
+        ConsentRequest {
             from: from.clone(),
             next,
         },
@@ -181,35 +181,41 @@ fn ask(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequest {
 }
 
 #[test]
-fn the_secondary_gives_way_to_a_primary_that_holds_its_replies() {
+fn secondary_consents_to_suspended_primary() {
     let (mut primary, mut secondary) = pair();
-    secondary.replica.intend(generation(3));
-    let mut asked = ask(QuorumKind::Witness, &mut primary, 2);
-    let (send, verdict) = asked.step(ms(0), AskEvent::Tick);
-    assert!(verdict.is_none());
-    let AskSend::Peer(question) = &send[0] else {
-        panic!("{send:?}")
+    secondary.replica.record_intent(generation(3));
+    let mut request = start_request(QuorumKind::Witness, &mut primary, 2);
+    let (messages, decision) = request.step(ms(0), ArbitrationEvent::Tick);
+    assert!(decision.is_none());
+    let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
+        panic!("{messages:?}")
     };
     assert!(
-        matches!(send[1], AskSend::Witness(_)),
-        "both at once: replies are held"
+        matches!(messages[1], ArbitrationMessage::Witness(_)),
+        "a suspended primary must query the peer and the witness at once"
     );
-    let answer = consent(&secondary, question, false);
+    let response = decide_consent(&secondary, consent_request, false);
     assert_eq!(
-        answer,
-        Answer::Yes {
+        response,
+        ConsentResponse::Yes {
             abandoned: vec![generation(3)]
         }
     );
-    secondary.replica.yield_to(question.next);
-    assert_eq!(secondary.replica.data, Data::Outdated);
+    secondary.replica.yield_to(consent_request.next);
+    assert_eq!(secondary.replica.data, DataState::Outdated);
     assert!(
-        matches!(consent(&secondary, question, false), Answer::Yes { .. }),
-        "and says so again"
+        matches!(
+            decide_consent(&secondary, consent_request, false),
+            ConsentResponse::Yes { .. }
+        ),
+        "a repeated request must get the same consent"
     );
-    let (_, verdict) = asked.step(ms(10), AskEvent::Peer(question.next, answer));
+    let (_, decision) = request.step(
+        ms(10),
+        ArbitrationEvent::Peer(consent_request.next, response),
+    );
     assert_eq!(
-        verdict,
+        decision,
         Some(LeadDecision::Granted {
             by: Granter::Peer,
             superseded: vec![generation(3)]
@@ -217,74 +223,90 @@ fn the_secondary_gives_way_to_a_primary_that_holds_its_replies() {
     );
 }
 
-/// Found by the simulator: a primary that had gone on, and knew the other's claim as given up, consented to that claim.
+/// Regression test from the simulator: a primary that had continued, and had recorded the peer's
+/// claim as abandoned, consented to that claim.
 #[test]
-fn nobody_consents_to_a_claim_that_was_given_up() {
+fn abandoned_claim_gets_no_consent() {
     let (mut primary, mut secondary) = pair();
-    let mut late = ask(QuorumKind::Witness, &mut secondary, 3);
-    let (send, _) = late.step(ms(0), AskEvent::Tick);
-    let AskSend::Peer(question) = &send[0] else {
-        panic!("{send:?}")
+    let mut late = start_request(QuorumKind::Witness, &mut secondary, 3);
+    let (messages, _) = late.step(ms(0), ArbitrationEvent::Tick);
+    let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
+        panic!("{messages:?}")
     };
-    primary.replica.commit(generation(2), &[generation(3)]);
+    primary
+        .replica
+        .begin_generation(generation(2), &[generation(3)]);
     primary.serving = false;
     assert_eq!(
-        consent(&primary, question, false),
-        Answer::No(LeadRefusal::Newer)
+        decide_consent(&primary, consent_request, false),
+        ConsentResponse::No(LeadRefusal::Newer)
     );
 }
 
 #[test]
-fn who_wants_to_be_promoted_asks_the_peer_first_and_waits_for_one_that_lives() {
+fn promotion_queries_peer_first_and_waits_for_live_peer() {
     let (primary, mut secondary) = pair();
-    let mut asked = ask(QuorumKind::Witness, &mut secondary, 3);
-    let (send, _) = asked.step(ms(0), AskEvent::Tick);
-    assert_eq!(send.len(), 1);
-    let AskSend::Peer(question) = &send[0] else {
-        panic!("{send:?}")
+    let mut request = start_request(QuorumKind::Witness, &mut secondary, 3);
+    let (messages, _) = request.step(ms(0), ArbitrationEvent::Tick);
+    assert_eq!(messages.len(), 1);
+    let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
+        panic!("{messages:?}")
     };
-    let answer = consent(&primary, question, false);
-    assert_eq!(answer, Answer::No(LeadRefusal::Serving));
-    asked.step(ms(10), AskEvent::Peer(question.next, answer));
-    let (send, _) = asked.step(ms(500), AskEvent::Tick);
-    assert!(
-        matches!(send[..], [AskSend::Peer(_)]),
-        "no claim against a primary that answers: {send:?}"
+    let response = decide_consent(&primary, consent_request, false);
+    assert_eq!(response, ConsentResponse::No(LeadRefusal::Serving));
+    request.step(
+        ms(10),
+        ArbitrationEvent::Peer(consent_request.next, response),
     );
-    let (send, _) = asked.step(ms(1600), AskEvent::Tick);
+    let (messages, _) = request.step(ms(500), ArbitrationEvent::Tick);
     assert!(
-        matches!(send[..], [AskSend::Peer(_), AskSend::Witness(_)]),
-        "{send:?}"
+        matches!(messages[..], [ArbitrationMessage::Peer(_)]),
+        "no claim may be made while the primary responds: {messages:?}"
+    );
+    let (messages, _) = request.step(ms(1600), ArbitrationEvent::Tick);
+    assert!(
+        matches!(
+            messages[..],
+            [ArbitrationMessage::Peer(_), ArbitrationMessage::Witness(_)]
+        ),
+        "{messages:?}"
     );
 }
 
 #[test]
-fn a_refused_claim_waits_for_the_peer_that_may_give_it_up() {
+fn refused_claim_waits_for_peer_response() {
     let (mut primary, secondary) = pair();
-    let mut witness = registered();
+    let mut witness = registered_witness();
     witness.handle(MODULE, &claim(2, &[1], 3));
-    let mut asked = ask(QuorumKind::Witness, &mut primary, 2);
+    let mut request = start_request(QuorumKind::Witness, &mut primary, 2);
     let (reply, _) = witness.handle(MODULE, &claim(1, &[1], 2));
-    assert_eq!(asked.step(ms(5), AskEvent::Witness(reply.clone())).1, None);
-    let mut later = asked.clone();
-    let yes = Answer::Yes {
+    assert_eq!(
+        request
+            .step(ms(5), ArbitrationEvent::Witness(reply.clone()))
+            .1,
+        None
+    );
+    let mut later = request.clone();
+    let yes = ConsentResponse::Yes {
         abandoned: vec![generation(3)],
     };
     assert!(matches!(
-        asked.step(ms(20), AskEvent::Peer(generation(2), yes)).1,
+        request
+            .step(ms(20), ArbitrationEvent::Peer(generation(2), yes))
+            .1,
         Some(LeadDecision::Granted { .. })
     ));
     assert!(matches!(
-        later.step(ms(300), AskEvent::Tick).1,
+        later.step(ms(300), ArbitrationEvent::Tick).1,
         Some(LeadDecision::Refused { .. })
     ));
     drop(secondary);
 }
 
 #[test]
-fn the_right_at_hand_needs_nobody_unless_the_disk_may_be_old() {
+fn local_lease_suffices_unless_disk_may_be_stale() {
     let (mut primary, _) = pair();
-    primary.replica.right = Right::Here;
+    primary.replica.lease_holder = LeaseHolder::Here;
     let granted = |by| {
         Some(LeadDecision::Granted {
             by,
@@ -292,133 +314,142 @@ fn the_right_at_hand_needs_nobody_unless_the_disk_may_be_old() {
         })
     };
     assert_eq!(
-        ask(QuorumKind::Witness, &mut primary, 2)
-            .step(ms(0), AskEvent::Tick)
+        start_request(QuorumKind::Witness, &mut primary, 2)
+            .step(ms(0), ArbitrationEvent::Tick)
             .1,
-        granted(Granter::Own)
+        granted(Granter::LocalLease)
     );
     primary.replica.rebooted = true;
     assert_eq!(
-        ask(QuorumKind::Witness, &mut primary, 2)
-            .step(ms(0), AskEvent::Tick)
+        start_request(QuorumKind::Witness, &mut primary, 2)
+            .step(ms(0), ArbitrationEvent::Tick)
             .1,
         None
     );
     assert_eq!(
-        ask(QuorumKind::None, &mut primary, 2)
-            .step(ms(0), AskEvent::Tick)
+        start_request(QuorumKind::None, &mut primary, 2)
+            .step(ms(0), ArbitrationEvent::Tick)
             .1,
-        granted(Granter::Own)
+        granted(Granter::LocalLease)
     );
 }
 
 #[test]
-fn who_gave_the_right_away_gets_it_from_the_peer_only() {
+fn only_peer_can_grant_while_it_holds_lease() {
     let (_, mut secondary) = pair();
-    secondary.replica.right = Right::Peer;
+    secondary.replica.lease_holder = LeaseHolder::Peer;
     for kind in [
         QuorumKind::None,
         QuorumKind::Tiebreaker,
         QuorumKind::Witness,
     ] {
-        let mut asked = ask(kind, &mut secondary, 3);
+        let mut request = start_request(kind, &mut secondary, 3);
         for now in (0..20_000).step_by(100) {
-            let (send, verdict) = asked.step(ms(now), AskEvent::Pong);
-            assert_eq!(verdict, None, "{kind:?}");
+            let (messages, decision) = request.step(ms(now), ArbitrationEvent::Pong);
+            assert_eq!(decision, None, "{kind:?}");
             assert!(
-                send.iter().all(|send| matches!(send, AskSend::Peer(_))),
-                "{send:?}"
+                messages
+                    .iter()
+                    .all(|messages| matches!(messages, ArbitrationMessage::Peer(_))),
+                "{messages:?}"
             );
         }
     }
 }
 
 #[test]
-fn without_a_quorum_the_peers_silence_is_enough() {
+fn silent_peer_suffices_without_quorum() {
     let (mut primary, _) = pair();
-    let mut asked = ask(QuorumKind::None, &mut primary, 2);
-    assert_eq!(asked.step(ms(100), AskEvent::Tick).1, None);
+    let mut request = start_request(QuorumKind::None, &mut primary, 2);
+    assert_eq!(request.step(ms(100), ArbitrationEvent::Tick).1, None);
     assert!(matches!(
-        asked.step(ms(150), AskEvent::Tick).1,
+        request.step(ms(150), ArbitrationEvent::Tick).1,
         Some(LeadDecision::Granted {
-            by: Granter::Nobody,
+            by: Granter::NoQuorum,
             ..
         })
     ));
 }
 
-/// Steps through the time until `until`, with one event at each, and tells when it was granted.
-fn granted_at(asked: &mut LeadRequest, until: u64, event: impl Fn(u64) -> AskEvent) -> Option<u64> {
+/// Advances the time in steps of 50 ms up to `until`, with one event per step. Returns the time of
+/// the grant, if any.
+fn granted_at(
+    request: &mut LeadRequest,
+    until: u64,
+    event: impl Fn(u64) -> ArbitrationEvent,
+) -> Option<u64> {
     (0..until).step_by(50).find(|now| {
         matches!(
-            asked.step(ms(*now), event(*now)).1,
+            request.step(ms(*now), event(*now)).1,
             Some(LeadDecision::Granted { .. })
         )
     })
 }
 
-/// A primary that was cut off from both reached the tiebreaker again before it reached its successor: both served.
+/// Regression test: a primary that was cut off from both reached the tiebreaker again before it
+/// reached its successor, and both nodes served.
 #[test]
-fn a_tiebreaker_that_answers_late_decides_late() {
+fn late_tiebreaker_response_delays_grant() {
     let (mut primary, _) = pair();
-    let mut asked = ask(QuorumKind::Tiebreaker, &mut primary, 2);
+    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
-        granted_at(&mut asked, 1_000, |_| AskEvent::Pong),
+        granted_at(&mut request, 1_000, |_| ArbitrationEvent::Pong),
         Some(150),
-        "it was never cut off"
+        "the node was never cut off from the tiebreaker"
     );
 
     let late = |now| {
         if now >= 3_000 {
-            AskEvent::Pong
+            ArbitrationEvent::Pong
         } else {
-            AskEvent::Tick
+            ArbitrationEvent::Tick
         }
     };
-    let mut asked = ask(QuorumKind::Tiebreaker, &mut primary, 2);
+    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
-        granted_at(&mut asked, 10_000, late),
+        granted_at(&mut request, 10_000, late),
         Some(4_500),
-        "nobody has spoken against it"
+        "the peer did not object"
     );
 
-    let mut asked = ask(QuorumKind::Tiebreaker, &mut primary, 2);
-    assert_eq!(granted_at(&mut asked, 4_000, late), None);
-    let next = asked.next();
-    let (_, verdict) = asked.step(
+    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
+    assert_eq!(granted_at(&mut request, 4_000, late), None);
+    let next = request.generation();
+    let (_, decision) = request.step(
         ms(4_000),
-        AskEvent::Peer(next, Answer::No(LeadRefusal::Newer)),
+        ArbitrationEvent::Peer(next, ConsentResponse::No(LeadRefusal::Newer)),
     );
     assert!(
-        matches!(verdict, Some(LeadDecision::Refused { .. })),
-        "{verdict:?}"
+        matches!(decision, Some(LeadDecision::Refused { .. })),
+        "{decision:?}"
     );
 
     let once = |now| {
         if now == 3_000 {
-            AskEvent::Pong
+            ArbitrationEvent::Pong
         } else {
-            AskEvent::Tick
+            ArbitrationEvent::Tick
         }
     };
-    let mut asked = ask(QuorumKind::Tiebreaker, &mut primary, 2);
+    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
-        granted_at(&mut asked, 10_000, once),
+        granted_at(&mut request, 10_000, once),
         None,
-        "reached for a moment, and cut off again"
+        "a single response must not be enough"
     );
 
-    let mut asked = ask(QuorumKind::Tiebreaker, &mut primary, 2).anew_and_late(ms(0));
+    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2).restarted_late(ms(0));
     assert_eq!(
-        granted_at(&mut asked, 4_000, |_| AskEvent::Pong),
+        granted_at(&mut request, 4_000, |_| ArbitrationEvent::Pong),
         Some(1_500),
-        "one that did not run is late as well"
+        "a paused process also counts as late"
     );
 }
 
-/// Its engine had ended for want of an answer; asked anew as the cable came back, the tiebreaker answered before the successor was heard.
+/// Regression test: an engine exited after an arbitration timeout. When the link returned, the
+/// tiebreaker responded to a new request before the successor became reachable.
 #[test]
-fn who_lost_the_peer_long_ago_asks_late() {
+fn request_long_after_peer_loss_is_late() {
     use crate::failover::{Event, Machine, Policy};
     use crate::heartbeat::Presence;
     let mut machine = Machine::new(
@@ -428,70 +459,77 @@ fn who_lost_the_peer_long_ago_asks_late() {
         ms(0),
     );
     let mut late = |now, event| {
-        machine.on(ms(now), event);
-        machine.view().asks_late()
+        machine.handle_event(ms(now), event);
+        machine.view().is_request_late()
     };
-    assert!(late(100, Event::Presence(Presence::Lost)), "never heard");
-    assert!(late(200, Event::Presence(Presence::Heard)));
-    assert!(!late(1_000, Event::Presence(Presence::Lost)), "just now");
+    assert!(
+        late(100, Event::Presence(Presence::Lost)),
+        "the peer was never reachable"
+    );
+    assert!(late(200, Event::Presence(Presence::Reachable)));
+    assert!(
+        !late(1_000, Event::Presence(Presence::Lost)),
+        "the peer was lost just now"
+    );
     assert!(!late(1_400, Event::Presence(Presence::Lost)));
     assert!(late(1_600, Event::Tick));
 }
 
 #[test]
-fn a_peer_that_beats_is_waited_for() {
+fn peer_heartbeat_delays_tiebreaker_grant() {
     let (_, mut secondary) = pair();
-    let mut asked = ask(QuorumKind::Tiebreaker, &mut secondary, 3);
+    let mut request = start_request(QuorumKind::Tiebreaker, &mut secondary, 3);
     assert_eq!(
-        granted_at(&mut asked, 4_000, |now| if now < 100 {
-            AskEvent::Tick
+        granted_at(&mut request, 4_000, |now| if now < 100 {
+            ArbitrationEvent::Tick
         } else {
-            AskEvent::Pong
+            ArbitrationEvent::Pong
         }),
         Some(600)
     );
-    let mut asked = ask(QuorumKind::Tiebreaker, &mut secondary, 3);
-    let heard = |now| {
+    let mut request = start_request(QuorumKind::Tiebreaker, &mut secondary, 3);
+    let with_heartbeat = |now| {
         if now == 100 {
-            AskEvent::Lives
+            ArbitrationEvent::PeerHeartbeat
         } else {
-            AskEvent::Pong
+            ArbitrationEvent::Pong
         }
     };
-    assert_eq!(granted_at(&mut asked, 4_000, heard), Some(3_000));
+    assert_eq!(granted_at(&mut request, 4_000, with_heartbeat), Some(3_000));
 }
 
-/// Plays both halves and the witness until nothing more is said; gives the rights in the order of their records.
-fn agree(
+/// Runs both sides and the witness until no messages remain. Returns the recorded lease holders in
+/// order, each with its node.
+fn run_lease_protocol(
     lease: &mut FailoverLease,
-    follower: &mut Follower,
+    secondary_lease: &mut SecondaryLease,
     witness: &mut Witness,
     now: Moment,
-) -> Vec<(u16, Right)> {
-    let mut rights = Vec::new();
+) -> Vec<(u16, LeaseHolder)> {
+    let mut holders = Vec::new();
     let mut events = vec![LeaseEvent::Tick];
     while let Some(event) = events.pop() {
-        for todo in lease.step(now, &event) {
-            match todo {
-                Do::Witness(request) => {
+        for action in lease.step(now, &event) {
+            match action {
+                LeaseAction::Witness(request) => {
                     events.push(LeaseEvent::Witness(witness.handle(MODULE, &request).0))
                 }
-                Do::Ping => events.push(LeaseEvent::Pong),
-                Do::Record(right) => rights.push((1, right)),
-                Do::Say(word) => {
-                    if let Some((right, answer)) = follower.hear(word) {
-                        rights.push((2, right));
-                        events.push(LeaseEvent::Word(answer));
+                LeaseAction::Ping => events.push(LeaseEvent::Pong),
+                LeaseAction::Record(holder) => holders.push((1, holder)),
+                LeaseAction::Send(message) => {
+                    if let Some((holder, response)) = secondary_lease.handle_message(message) {
+                        holders.push((2, holder));
+                        events.push(LeaseEvent::Message(response));
                     }
                 }
             }
         }
     }
-    rights
+    holders
 }
 
 #[test]
-fn the_right_moves_by_giving_up_before_taking() {
+fn lease_is_released_before_it_is_acquired() {
     let mut witness = Witness::blank(Uuid::from_u128(5));
     let mut lease = FailoverLease::new(
         QuorumKind::Witness,
@@ -501,50 +539,59 @@ fn the_right_moves_by_giving_up_before_taking() {
         0,
         ms(0),
     );
-    let mut follower = Follower::default();
-    let there = [(2, Right::Peer), (1, Right::Quorum), (2, Right::Quorum)];
-    assert_eq!(agree(&mut lease, &mut follower, &mut witness, ms(0)), there);
-    assert!(lease.armed());
-    // Away for longer than a restart.
-    let mut said = Vec::new();
+    let mut secondary_lease = SecondaryLease::default();
+    let to_quorum = [
+        (2, LeaseHolder::Peer),
+        (1, LeaseHolder::Quorum),
+        (2, LeaseHolder::Quorum),
+    ];
+    assert_eq!(
+        run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(0)),
+        to_quorum
+    );
+    assert!(lease.is_armed());
+    // The witness is unreachable for longer than a restart would take.
+    let mut sent = Vec::new();
     for now in (500..=4000).step_by(500) {
-        said.extend(
+        sent.extend(
             lease
                 .step(ms(now), &LeaseEvent::Tick)
                 .into_iter()
-                .filter(|todo| !matches!(todo, Do::Witness(_))),
+                .filter(|action| !matches!(action, LeaseAction::Witness(_))),
         );
     }
     assert!(
-        said.iter()
-            .all(|todo| *todo == Do::Say(LeaseMessage::Give(2)))
-            && !said.is_empty(),
-        "{said:?}"
+        sent.iter()
+            .all(|action| *action == LeaseAction::Send(LeaseMessage::Give(2)))
+            && !sent.is_empty(),
+        "{sent:?}"
     );
-    let (right, given) = follower.hear(LeaseMessage::Give(2)).unwrap();
-    assert_eq!(right, Right::Peer);
+    let (holder, given) = secondary_lease
+        .handle_message(LeaseMessage::Give(2))
+        .unwrap();
+    assert_eq!(holder, LeaseHolder::Peer);
     assert_eq!(
-        follower.hear(LeaseMessage::Take(1)),
+        secondary_lease.handle_message(LeaseMessage::Take(1)),
         None,
-        "one that comes late"
+        "a delayed message must be ignored"
     );
     assert_eq!(
-        lease.step(ms(4100), &LeaseEvent::Word(given))[0],
-        Do::Record(Right::Here)
+        lease.step(ms(4100), &LeaseEvent::Message(given))[0],
+        LeaseAction::Record(LeaseHolder::Here)
     );
-    // Back, blank.
+    // The witness returns without its records.
     let mut witness = Witness::blank(Uuid::from_u128(6));
     assert_eq!(
-        agree(&mut lease, &mut follower, &mut witness, ms(6000)),
-        there
+        run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(6000)),
+        to_quorum
     );
     assert_eq!(witness.record(MODULE).unwrap().in_sync.len(), 2);
 }
 
-/// What the witness said before it recorded the pair was taken for a record that somebody had changed: the right moved away
-/// and back each second.
+/// Regression test: a reply from before the registration was mistaken for a modified record, so the
+/// lease moved back and forth every second.
 #[test]
-fn what_was_asked_before_the_record_disarms_nothing() {
+fn reply_from_before_registration_does_not_disarm() {
     let mut witness = Witness::blank(Uuid::from_u128(5));
     let before = witness.handle(MODULE, &WitnessRequest::Query).0;
     let mut lease = FailoverLease::new(
@@ -555,21 +602,29 @@ fn what_was_asked_before_the_record_disarms_nothing() {
         0,
         ms(0),
     );
-    agree(&mut lease, &mut Follower::default(), &mut witness, ms(500));
-    assert!(lease.armed());
+    run_lease_protocol(
+        &mut lease,
+        &mut SecondaryLease::default(),
+        &mut witness,
+        ms(500),
+    );
+    assert!(lease.is_armed());
     assert!(
         !lease
             .step(ms(499), &LeaseEvent::Witness(before.clone()))
             .iter()
-            .any(|todo| matches!(todo, Do::Say(_)))
+            .any(|action| matches!(action, LeaseAction::Send(_)))
     );
-    assert!(lease.armed());
+    assert!(lease.is_armed());
     lease.step(ms(500), &LeaseEvent::Witness(before));
-    assert!(!lease.armed(), "asked since, it has forgotten");
+    assert!(
+        !lease.is_armed(),
+        "a later query shows that the witness has lost the record"
+    );
 }
 
 #[test]
-fn a_witness_that_forgot_is_registered_with_again() {
+fn pair_registers_again_after_witness_loses_records() {
     let mut witness = Witness::blank(Uuid::from_u128(5));
     let mut lease = FailoverLease::new(
         QuorumKind::Witness,
@@ -579,35 +634,35 @@ fn a_witness_that_forgot_is_registered_with_again() {
         0,
         ms(0),
     );
-    let mut follower = Follower::default();
-    agree(&mut lease, &mut follower, &mut witness, ms(0));
+    let mut secondary_lease = SecondaryLease::default();
+    run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(0));
     let mut witness = Witness::blank(Uuid::from_u128(6));
     for now in [1000, 2000, 3000] {
-        agree(&mut lease, &mut follower, &mut witness, ms(now));
+        run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(now));
     }
-    assert!(lease.armed());
+    assert!(lease.is_armed());
     assert!(witness.record(MODULE).is_some());
 }
 
 #[test]
-fn without_a_witness_both_may_go_on_at_once() {
+fn lease_arms_immediately_without_witness() {
     for kind in [QuorumKind::None, QuorumKind::Tiebreaker] {
         let mut lease =
             FailoverLease::new(kind, LAN, (NodeId(1), NodeId(2)), generation(1), 0, ms(0));
-        let rights = agree(
+        let holders = run_lease_protocol(
             &mut lease,
-            &mut Follower::default(),
+            &mut SecondaryLease::default(),
             &mut Witness::blank(Uuid::nil()),
             ms(0),
         );
-        assert_eq!(rights.last(), Some(&(2, Right::Quorum)), "{kind:?}");
+        assert_eq!(holders.last(), Some(&(2, LeaseHolder::Quorum)), "{kind:?}");
     }
 }
 
-/// The secondary's daemon was started anew between two words, did not know what it was to take, and was asked for ever: neither
-/// node could take over from the other.
+/// Regression test: the secondary's daemon restarted between `Give` and `Take` and forgot the
+/// round. `Take` was repeated forever, and neither node could take over.
 #[test]
-fn a_secondary_that_forgot_is_asked_anew() {
+fn lease_protocol_restarts_after_secondary_restart() {
     let mut lease = FailoverLease::new(
         QuorumKind::None,
         LAN,
@@ -618,21 +673,26 @@ fn a_secondary_that_forgot_is_asked_anew() {
     );
     assert_eq!(
         lease.step(ms(0), &LeaseEvent::Tick),
-        [Do::Say(LeaseMessage::Give(1))]
+        [LeaseAction::Send(LeaseMessage::Give(1))]
     );
-    let (_, given) = Follower::default().hear(LeaseMessage::Give(1)).unwrap();
+    let (_, given) = SecondaryLease::default()
+        .handle_message(LeaseMessage::Give(1))
+        .unwrap();
     assert_eq!(
-        lease.step(ms(1), &LeaseEvent::Word(given)),
-        [Do::Record(Right::Quorum), Do::Say(LeaseMessage::Take(1))]
+        lease.step(ms(1), &LeaseEvent::Message(given)),
+        [
+            LeaseAction::Record(LeaseHolder::Quorum),
+            LeaseAction::Send(LeaseMessage::Take(1))
+        ]
     );
-    let mut follower = Follower::default();
+    let mut secondary_lease = SecondaryLease::default();
     for now in (1000..=40_000).step_by(1000) {
-        agree(
+        run_lease_protocol(
             &mut lease,
-            &mut follower,
+            &mut secondary_lease,
             &mut Witness::blank(Uuid::nil()),
             ms(now),
         );
     }
-    assert!(lease.armed());
+    assert!(lease.is_armed());
 }

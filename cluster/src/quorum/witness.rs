@@ -1,7 +1,9 @@
-//! The witness: per module one record, changed only by compare-and-swap. Requests may come twice, late and in any order;
-//! the shell has the record on disk before it answers.
+//! The decision logic of the witness. It keeps one record per module and changes it only by
+//! compare-and-swap.
 //!
-//! It never decides who is better. It lets one claim win, and tells all others who did.
+//! Requests may be duplicated, delayed and reordered. The I/O layer makes a record durable before
+//! it replies. The witness never judges which node has better data. It grants one claim and reports
+//! the winner to all other claimants.
 
 use crate::NodeId;
 use crate::replica::Generation;
@@ -9,102 +11,106 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// Most generations that a claim may name: more is no history of ours.
-pub const LINEAGE: usize = 2 * crate::replica::HISTORY;
-/// Most sets that one question names; the answer stays a small message.
-pub const SETS: usize = 128;
-/// Most modules of one cluster.
-pub const MODULES: usize = 4096;
+/// The maximum number of generations in a claim's lineage. No valid history is longer.
+pub const MAX_LINEAGE: usize = 2 * crate::replica::MAX_HISTORY;
+/// The maximum number of replica sets in one query, which keeps the reply small.
+pub const MAX_SETS_PER_QUERY: usize = 128;
+/// The maximum number of modules per cluster.
+pub const MAX_MODULES: usize = 4096;
 
-/// What is known of a module.
+/// The witness's record of one module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The generation that was granted or registered last.
+    /// The most recently granted or registered generation.
     pub generation: Generation,
     pub primary: NodeId,
-    /// Who has everything of it, and may claim the next.
+    /// The nodes that are in sync with this generation and may claim the next one.
     pub in_sync: Vec<NodeId>,
-    /// Counts changes.
+    /// Incremented on every change.
     pub version: u64,
 }
 
-/// What is asked about one module (the set's id).
+/// A request about one module, which is identified by the ID of its replica set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WitnessRequest {
-    /// What do you know? Also shows that the witness is there.
+    /// Returns the module's record. Also serves as a reachability check.
     Query,
-    /// The same about many sets; the one that the question is about does not count.
+    /// Returns the records of several sets. The set to which the request is addressed is ignored.
     QueryMany {
-        /// Of these, [`SETS`] at most.
+        /// The sets to query, at most [`MAX_SETS_PER_QUERY`].
         sets: Vec<Uuid>,
     },
-    /// I want to go on alone as `next`. `lineage`: my generation, then those before it.
+    /// Claims the right to continue degraded in generation `next`.
     Claim {
-        /// Who asks.
+        /// The claiming node.
         by: NodeId,
-        /// Its current generation first.
+        /// The node's current generation, followed by the earlier ones.
         lineage: Vec<Generation>,
-        /// The new one.
+        /// The generation to start.
         next: Generation,
     },
-    /// We are in sync, and the secondary has confirmed, after this witness showed `incarnation` and `version`, that it
-    /// follows and claims nothing. Such a pair is all there is, so its word stands against any record.
+    /// Registers a pair that is in sync.
+    ///
+    /// After the witness reported `incarnation` and `version`, the secondary confirmed that it is
+    /// replicating and makes no claim. The pair comprises all copies of the data, so the
+    /// registration overrides any record of that version.
     Register {
-        /// Of the answer that the pair confirmed.
+        /// The incarnation in the reply that the pair confirmed.
         incarnation: Uuid,
-        /// Of the answer that the pair confirmed; 0 for a module that was not known.
+        /// The version in the reply that the pair confirmed, or 0 if there was no record.
         version: u64,
         generation: Generation,
-        /// Who leads.
+        /// The current primary.
         primary: NodeId,
-        /// Both.
+        /// Both nodes of the pair.
         in_sync: Vec<NodeId>,
     },
-    /// An operator has decided. Overrules any record of `version`.
+    /// Overrides the record with the given `version` on behalf of an operator.
     Force {
-        /// The record the operator was shown; 0 for none.
+        /// The version of the record that the operator was shown, or 0 if there was none.
         version: u64,
-        /// Who goes on.
+        /// The node that continues.
         by: NodeId,
-        /// As what.
+        /// The generation that it starts.
         next: Generation,
     },
 }
 
-/// The answer.
+/// A reply from the witness.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// To a query.
+    /// The reply to `Query`.
     Known {
-        /// Of the witness' memory: a new one begins when its disk was lost.
+        /// The ID of the witness's storage. It changes if the witness loses its disk.
         incarnation: Uuid,
-        /// None: not known here.
+        /// The record, or `None` if the module is unknown.
         record: Option<Record>,
     },
-    /// To a query about many.
+    /// The reply to `QueryMany`.
     KnownMany {
-        /// Of the witness' memory.
+        /// The ID of the witness's storage.
         incarnation: Uuid,
-        /// In the order of the question.
+        /// The records, in the order of the request.
         records: Vec<Option<Record>>,
     },
-    /// Yes. The same request gets the same answer as long as nothing else was granted.
+    /// The request was granted. A repeated request gets the same reply until something else is
+    /// granted.
     Granted {
-        /// The generation that stands.
+        /// The generation that is now recorded.
         generation: Generation,
     },
-    /// Another one was granted.
+    /// The request was refused, because it conflicts with the record.
     Refused {
-        /// What stands.
+        /// The current record.
         record: Record,
     },
-    /// The witness has no memory of this module: it cannot tell, until a pair in sync registers.
+    /// The witness has no record of this module, and cannot decide until an in-sync pair registers.
     Blank,
-    /// No request of this protocol.
+    /// The request is invalid.
     Malformed,
 }
 
-/// All that the witness keeps.
+/// The complete state of a witness.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
     incarnation: Uuid,
@@ -112,7 +118,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// With an empty memory: the first start, or after the disk was lost.
+    /// Creates a witness without records, as at its first start or after it has lost its disk.
     pub fn blank(incarnation: Uuid) -> Witness {
         Witness {
             incarnation,
@@ -120,36 +126,39 @@ impl Witness {
         }
     }
 
-    /// What another one has stored of some modules.
-    pub fn stored(incarnation: Uuid, modules: BTreeMap<Uuid, Record>) -> Witness {
+    /// Creates a witness from records that are stored elsewhere, such as in etcd.
+    pub fn from_records(incarnation: Uuid, modules: BTreeMap<Uuid, Record>) -> Witness {
         Witness {
             incarnation,
             modules,
         }
     }
 
-    /// Of this memory.
+    /// Returns the ID of this witness's storage.
     pub fn incarnation(&self) -> Uuid {
         self.incarnation
     }
 
-    /// What is recorded of a module.
+    /// Returns the record of a module, if there is one.
     pub fn record(&self, module: Uuid) -> Option<&Record> {
         self.modules.get(&module)
     }
 
-    /// Answers. With `true` the record has changed and must be on disk before the answer leaves.
+    /// Handles a request. Returns the reply and whether the record has changed. A changed record
+    /// must be durable before the reply is sent.
     pub fn handle(&mut self, module: Uuid, request: &WitnessRequest) -> (Reply, bool) {
-        let known = self.modules.get(&module);
+        let existing = self.modules.get(&module);
         match request {
             WitnessRequest::Query => (
                 Reply::Known {
                     incarnation: self.incarnation,
-                    record: known.cloned(),
+                    record: existing.cloned(),
                 },
                 false,
             ),
-            WitnessRequest::QueryMany { sets } if sets.len() > SETS => (Reply::Malformed, false),
+            WitnessRequest::QueryMany { sets } if sets.len() > MAX_SETS_PER_QUERY => {
+                (Reply::Malformed, false)
+            }
             WitnessRequest::QueryMany { sets } => {
                 let records = sets
                     .iter()
@@ -163,14 +172,14 @@ impl Witness {
                     false,
                 )
             }
-            WitnessRequest::Claim { by, lineage, next } => match known {
-                _ if lineage.is_empty() || lineage.len() > LINEAGE => (Reply::Malformed, false),
+            WitnessRequest::Claim { by, lineage, next } => match existing {
+                _ if lineage.is_empty() || lineage.len() > MAX_LINEAGE => (Reply::Malformed, false),
                 None => (Reply::Blank, false),
                 Some(record) if record.generation == *next && record.primary == *by => {
                     (granted(*next), false)
                 }
                 Some(record) if may_claim(record, *by, lineage) => {
-                    self.set(module, *next, *by, vec![*by])
+                    self.update_record(module, *next, *by, vec![*by])
                 }
                 Some(record) => (
                     Reply::Refused {
@@ -186,28 +195,30 @@ impl Witness {
                 primary,
                 in_sync,
             } => {
-                let stands = known.is_some_and(|record| {
+                let is_registered = existing.is_some_and(|record| {
                     record.generation == *generation
                         && record.primary == *primary
                         && record.in_sync == *in_sync
                 });
-                match known {
+                match existing {
                     _ if in_sync.len() != 2 || !in_sync.contains(primary) => {
                         (Reply::Malformed, false)
                     }
                     _ if *incarnation != self.incarnation => (Reply::Blank, false),
-                    Some(_) if stands => (granted(*generation), false),
+                    Some(_) if is_registered => (granted(*generation), false),
                     Some(record) if record.version != *version => (
                         Reply::Refused {
                             record: record.clone(),
                         },
                         false,
                     ),
-                    None if *version != 0 || self.modules.len() >= MODULES => (Reply::Blank, false),
-                    _ => self.set(module, *generation, *primary, in_sync.clone()),
+                    None if *version != 0 || self.modules.len() >= MAX_MODULES => {
+                        (Reply::Blank, false)
+                    }
+                    _ => self.update_record(module, *generation, *primary, in_sync.clone()),
                 }
             }
-            WitnessRequest::Force { version, by, next } => match known {
+            WitnessRequest::Force { version, by, next } => match existing {
                 Some(record) if record.generation == *next && record.primary == *by => {
                     (granted(*next), false)
                 }
@@ -217,13 +228,13 @@ impl Witness {
                     },
                     false,
                 ),
-                None if *version != 0 || self.modules.len() >= MODULES => (Reply::Blank, false),
-                _ => self.set(module, *next, *by, vec![*by]),
+                None if *version != 0 || self.modules.len() >= MAX_MODULES => (Reply::Blank, false),
+                _ => self.update_record(module, *next, *by, vec![*by]),
             },
         }
     }
 
-    fn set(
+    fn update_record(
         &mut self,
         module: Uuid,
         generation: Generation,
@@ -251,8 +262,9 @@ fn granted(generation: Generation) -> Reply {
     Reply::Granted { generation }
 }
 
-/// A claim from the recorded generation wants membership of its in-sync set; one whose history contains the recorded
-/// generation has gone on since, by the peer's consent.
+/// Returns true if the claim may be granted. A node at the recorded generation must be in its
+/// in-sync set. A node whose history contains the recorded generation has since continued with its
+/// peer's consent.
 fn may_claim(record: &Record, by: NodeId, lineage: &[Generation]) -> bool {
     match lineage
         .iter()

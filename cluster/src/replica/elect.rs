@@ -1,123 +1,152 @@
-//! Who of two leads when neither serves, and how two histories stand to each other. Both nodes compute it from the same facts and come to
-//! the same answer.
+//! Elects the primary when neither node is serving, and compares the histories of two replicas.
+//! Both nodes evaluate the same inputs and reach the same result.
 
-use super::{Data, Generation, Replica, Role};
+use super::{DataState, Generation, Replica, Role};
 use crate::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A node as a candidate.
+/// A node as a candidate for the primary role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
     pub node: NodeId,
-    /// Its data.
+    /// The state of the node's data.
     pub replica: Replica,
-    /// It would serve: started, not leaving, its application not given up.
+    /// True if the node is prepared to serve: the module is started, is not stopping, and has not
+    /// given up on its application.
     pub willing: bool,
-    /// It serves, or is about to with everything granted.
+    /// True if the node is serving, or has all grants and is about to.
     pub serving: bool,
 }
 
-/// The answer.
+/// The result of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leader {
-    /// This node.
-    Me,
+pub enum Election {
+    /// This node becomes primary.
+    Local,
     Peer,
-    /// Not without an operator, or not now.
-    Nobody(NoLeader),
+    /// Neither node can become primary now, or not without an operator.
+    NoWinner(NoWinnerReason),
 }
 
-/// Why nobody leads.
+/// The reason why no primary can be elected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoLeader {
-    /// No data on either node: the good side has to be named.
-    First,
-    /// Both went on alone, and a quorum was to prevent that: an operator names the side.
-    Split,
-    /// Two sets of data that never were one.
+pub enum NoWinnerReason {
+    /// Neither node has a generation yet. The operator must choose the initial copy.
+    FirstStart,
+    /// Split brain: both nodes have continued degraded although a quorum should have prevented it.
+    /// The operator must choose the surviving copy.
+    SplitBrain,
+    /// The replicas have no common history.
     Unrelated,
-    /// The node with everything does not serve by the operator's will.
+    /// The node with the complete data is not prepared to serve, for example because the operator
+    /// has stopped it.
     Unwilling,
-    /// The newest data is incomplete or outdated.
+    /// The newest data is inconsistent or outdated.
     Unusable,
 }
 
-/// Whether this node's data counts as up to date against the peer's: it consented to nothing that the peer has begun.
-fn usable(mine: &Replica, theirs: &Replica) -> bool {
-    match mine.data {
-        Data::Uptodate => true,
-        Data::Inconsistent => false,
-        // What it gave way to never began: the peer still is where it was and remembers what it asked for. Refused by the
-        // quorum, it does not know for what; the peer that is where it was never began that either.
-        Data::Outdated => {
-            mine.current == theirs.current
-                && mine
-                    .yielded_to
-                    .is_none_or(|next| theirs.intent == Some(next) || theirs.tried.contains(&next))
+/// Returns true if `local` counts as up to date relative to `remote`, that is, if it has not
+/// consented to a generation that the peer has started.
+fn is_usable(local: &Replica, remote: &Replica) -> bool {
+    match local.data {
+        DataState::Uptodate => true,
+        DataState::Inconsistent => false,
+        // The generation to which this node yielded never started: the peer is still at the same
+        // generation and lists it as an intent. A node that the quorum refused does not know the
+        // winning generation, but a peer at the same generation cannot have started it either.
+        DataState::Outdated => {
+            local.current == remote.current
+                && local.yielded_to.is_none_or(|next| {
+                    remote.intent == Some(next) || remote.abandoned_intents.contains(&next)
+                })
         }
     }
 }
 
-/// Chooses. `resolves`: with no quorum that prevents it, histories that parted are resolved by rule: the primary of the
-/// last common generation leads.
-pub fn elect(me: &Candidate, peer: &Candidate, resolves: bool) -> Leader {
-    let (mine, theirs) = (&me.replica, &peer.replica);
-    match relation(mine, theirs) {
-        Relation::Empty => Leader::Nobody(NoLeader::First),
-        Relation::Unrelated => Leader::Nobody(NoLeader::Unrelated),
-        Relation::Ahead if mine.data != Data::Uptodate => Leader::Nobody(NoLeader::Unusable),
-        Relation::Behind if theirs.data != Data::Uptodate => Leader::Nobody(NoLeader::Unusable),
-        Relation::Ahead if me.willing => Leader::Me,
-        Relation::Behind if peer.willing => Leader::Peer,
-        Relation::Ahead | Relation::Behind => Leader::Nobody(NoLeader::Unwilling),
-        Relation::Parted { .. } if !resolves => Leader::Nobody(NoLeader::Split),
-        Relation::Parted { led } => {
-            match (mine.data == Data::Uptodate, theirs.data == Data::Uptodate) {
-                (true, false) => Leader::Me,
-                (false, true) => Leader::Peer,
-                (false, false) => Leader::Nobody(NoLeader::Unusable),
-                (true, true) => by_role(led, leads_from(theirs, mine), me, peer),
+/// Elects the primary.
+///
+/// `resolves_split_brain` is true if there is no quorum that prevents split brain. Diverged
+/// histories are then resolved by rule, and the primary of the last common generation wins.
+pub fn elect(
+    local_candidate: &Candidate,
+    peer: &Candidate,
+    resolves_split_brain: bool,
+) -> Election {
+    let (local, remote) = (&local_candidate.replica, &peer.replica);
+    match relation(local, remote) {
+        Relation::Empty => Election::NoWinner(NoWinnerReason::FirstStart),
+        Relation::Unrelated => Election::NoWinner(NoWinnerReason::Unrelated),
+        Relation::Ahead if local.data != DataState::Uptodate => {
+            Election::NoWinner(NoWinnerReason::Unusable)
+        }
+        Relation::Behind if remote.data != DataState::Uptodate => {
+            Election::NoWinner(NoWinnerReason::Unusable)
+        }
+        Relation::Ahead if local_candidate.willing => Election::Local,
+        Relation::Behind if peer.willing => Election::Peer,
+        Relation::Ahead | Relation::Behind => Election::NoWinner(NoWinnerReason::Unwilling),
+        Relation::Diverged { .. } if !resolves_split_brain => {
+            Election::NoWinner(NoWinnerReason::SplitBrain)
+        }
+        Relation::Diverged { was_primary } => {
+            match (
+                local.data == DataState::Uptodate,
+                remote.data == DataState::Uptodate,
+            ) {
+                (true, false) => Election::Local,
+                (false, true) => Election::Peer,
+                (false, false) => Election::NoWinner(NoWinnerReason::Unusable),
+                (true, true) => elect_by_role(
+                    was_primary,
+                    was_primary_at_divergence(remote, local),
+                    local_candidate,
+                    peer,
+                ),
             }
         }
-        Relation::Same => same(me, peer),
+        Relation::Same => elect_in_same_generation(local_candidate, peer),
     }
 }
 
-fn leads_from(mine: &Replica, theirs: &Replica) -> bool {
-    matches!(relation(mine, theirs), Relation::Parted { led: true })
+fn was_primary_at_divergence(local: &Replica, remote: &Replica) -> bool {
+    matches!(
+        relation(local, remote),
+        Relation::Diverged { was_primary: true }
+    )
 }
 
-fn same(me: &Candidate, peer: &Candidate) -> Leader {
-    let (mine, theirs) = (&me.replica, &peer.replica);
-    match (usable(mine, theirs), usable(theirs, mine)) {
-        (true, false) if me.willing => Leader::Me,
-        (false, true) if peer.willing => Leader::Peer,
-        (true, false) | (false, true) => Leader::Nobody(NoLeader::Unwilling),
-        (false, false) => Leader::Nobody(NoLeader::Unusable),
-        (true, true) => match (mine.whole, theirs.whole) {
-            (true, false) if me.willing => Leader::Me,
-            (false, true) if peer.willing => Leader::Peer,
-            // The other one lacks what was acknowledged from memory.
-            (true, false) | (false, true) => Leader::Nobody(NoLeader::Unwilling),
-            _ => match (me.willing, peer.willing) {
-                (true, false) => Leader::Me,
-                (false, true) => Leader::Peer,
-                (false, false) => Leader::Nobody(NoLeader::Unwilling),
-                // Who was given way to begins: the other one waits for it.
-                (true, true) if gave_way(mine, theirs) => Leader::Peer,
-                (true, true) if gave_way(theirs, mine) => Leader::Me,
-                // Whose host was started anew may have a disk that was put back in time.
-                (true, true) if mine.rebooted != theirs.rebooted => {
-                    if mine.rebooted {
-                        Leader::Peer
+fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> Election {
+    let (local, remote) = (&local_candidate.replica, &peer.replica);
+    match (is_usable(local, remote), is_usable(remote, local)) {
+        (true, false) if local_candidate.willing => Election::Local,
+        (false, true) if peer.willing => Election::Peer,
+        (true, false) | (false, true) => Election::NoWinner(NoWinnerReason::Unwilling),
+        (false, false) => Election::NoWinner(NoWinnerReason::Unusable),
+        (true, true) => match (local.has_all_acked_writes, remote.has_all_acked_writes) {
+            (true, false) if local_candidate.willing => Election::Local,
+            (false, true) if peer.willing => Election::Peer,
+            // The willing node may lack writes that were acknowledged from memory.
+            (true, false) | (false, true) => Election::NoWinner(NoWinnerReason::Unwilling),
+            _ => match (local_candidate.willing, peer.willing) {
+                (true, false) => Election::Local,
+                (false, true) => Election::Peer,
+                (false, false) => Election::NoWinner(NoWinnerReason::Unwilling),
+                // If one node has yielded to the other's intent, it waits for that generation to
+                // start.
+                (true, true) if has_yielded_to(local, remote) => Election::Peer,
+                (true, true) if has_yielded_to(remote, local) => Election::Local,
+                // The disk of a rebooted host may have been rolled back.
+                (true, true) if local.rebooted != remote.rebooted => {
+                    if local.rebooted {
+                        Election::Peer
                     } else {
-                        Leader::Me
+                        Election::Local
                     }
                 }
-                (true, true) => by_role(
-                    mine.role == Role::Primary,
-                    theirs.role == Role::Primary,
-                    me,
+                (true, true) => elect_by_role(
+                    local.role == Role::Primary,
+                    remote.role == Role::Primary,
+                    local_candidate,
                     peer,
                 ),
             },
@@ -125,72 +154,83 @@ fn same(me: &Candidate, peer: &Candidate) -> Leader {
     }
 }
 
-/// `mine` has consented to what `theirs` is still about to begin.
-fn gave_way(mine: &Replica, theirs: &Replica) -> bool {
-    mine.data == Data::Outdated
-        && theirs.data == Data::Uptodate
-        && mine.yielded_to.is_some()
-        && mine.yielded_to == theirs.intent
+/// Returns true if `local` has consented to the generation that `remote` still intends to start.
+fn has_yielded_to(local: &Replica, remote: &Replica) -> bool {
+    local.data == DataState::Outdated
+        && remote.data == DataState::Uptodate
+        && local.yielded_to.is_some()
+        && local.yielded_to == remote.intent
 }
 
-fn by_role(mine: bool, theirs: bool, me: &Candidate, peer: &Candidate) -> Leader {
-    match (mine, theirs) {
-        (true, false) => Leader::Me,
-        (false, true) => Leader::Peer,
-        _ if me.node < peer.node => Leader::Me,
-        _ => Leader::Peer,
+fn elect_by_role(
+    local: bool,
+    remote: bool,
+    local_candidate: &Candidate,
+    peer: &Candidate,
+) -> Election {
+    match (local, remote) {
+        (true, false) => Election::Local,
+        (false, true) => Election::Peer,
+        _ if local_candidate.node < peer.node => Election::Local,
+        _ => Election::Peer,
     }
 }
 
-/// This node's data against the peer's.
+/// The relation of this node's history to that of the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// Neither has any.
+    /// Neither node has a generation.
     Empty,
-    /// Only the peer has any, or the peer's continues this one.
+    /// Only the peer has a generation, or the peer's descends from the local one.
     Behind,
-    /// Only this node has any, or it continues the peer's.
+    /// Only this node has a generation, or the local one descends from the peer's.
     Ahead,
-    /// The same generation.
+    /// Both nodes are at the same generation.
     Same,
-    /// Both went on from the same one.
-    Parted {
-        /// This node was its primary.
-        led: bool,
+    /// Split brain: both nodes have continued from a common generation.
+    Diverged {
+        /// True if this node was the primary of that generation.
+        was_primary: bool,
     },
-    /// No common past.
+    /// The histories have no generation in common.
     Unrelated,
 }
 
-/// Compares by generations alone, never by times.
-pub fn relation(mine: &Replica, theirs: &Replica) -> Relation {
-    let (own, other) = match (mine.current, theirs.current) {
+/// Compares two histories. Only generations are used, never timestamps.
+pub fn relation(local: &Replica, remote: &Replica) -> Relation {
+    let (local_generation, remote_generation) = match (local.current, remote.current) {
         (None, None) => return Relation::Empty,
         (None, Some(_)) => return Relation::Behind,
         (Some(_), None) => return Relation::Ahead,
-        (Some(own), Some(other)) => (own, other),
+        (Some(local_generation), Some(remote_generation)) => (local_generation, remote_generation),
     };
-    if own == other {
+    if local_generation == remote_generation {
         return Relation::Same;
     }
-    match (past(theirs, own), past(mine, other)) {
+    match (
+        is_in_history(remote, local_generation),
+        is_in_history(local, remote_generation),
+    ) {
         (true, false) => Relation::Behind,
         (false, true) => Relation::Ahead,
-        // Each in the other's past contradicts itself: as unsafe as two own histories.
-        _ => match mine
+        // If each generation is in the other's history, the records are contradictory. That is as
+        // unsafe as a split brain.
+        _ => match local
             .history
             .iter()
-            .find(|step| past(theirs, step.generation))
+            .find(|entry| is_in_history(remote, entry.generation))
         {
-            Some(step) => Relation::Parted { led: step.led },
+            Some(entry) => Relation::Diverged {
+                was_primary: entry.was_primary,
+            },
             None => Relation::Unrelated,
         },
     }
 }
 
-fn past(replica: &Replica, generation: Generation) -> bool {
+fn is_in_history(replica: &Replica, generation: Generation) -> bool {
     replica
         .history
         .iter()
-        .any(|step| step.generation == generation)
+        .any(|entry| entry.generation == generation)
 }

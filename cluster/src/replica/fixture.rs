@@ -1,6 +1,6 @@
 //! Builds [`Replica`] values for unit tests by applying the transitions of [`Identity`].
 
-use super::{Data, Generation, Replica, Role};
+use super::{DataState, Generation, Replica, Role};
 use fsrepl::identity::{Activity, Cache, Identity, Origin, ReplicaState, Side};
 
 const BOOT: &str = "current boot";
@@ -10,43 +10,43 @@ impl Replica {
     /// Returns the primary of a new set.
     pub(crate) fn first(generation: Generation) -> Replica {
         let mut replica = Replica::default();
-        replica.commit(generation, &[]);
+        replica.begin_generation(generation, &[]);
         replica
     }
 
-    pub(crate) fn intend(&mut self, next: Generation) -> Generation {
-        self.change(|identity| identity.intend(next))
+    pub(crate) fn record_intent(&mut self, next: Generation) -> Generation {
+        self.with_identity(|identity| identity.record_intent(next))
     }
 
-    pub(crate) fn give_up(&mut self) {
-        self.change(Identity::give_up);
+    pub(crate) fn abandon_intent(&mut self) {
+        self.with_identity(Identity::abandon_intent);
     }
 
     pub(crate) fn yield_to(&mut self, next: Generation) {
-        self.change(|identity| identity.yield_to(next));
+        self.with_identity(|identity| identity.yield_to(next));
     }
 
-    pub(crate) fn superseded(&mut self) {
-        self.change(Identity::superseded);
+    pub(crate) fn mark_superseded(&mut self) {
+        self.with_identity(Identity::mark_superseded);
     }
 
-    pub(crate) fn commit(&mut self, next: Generation, superseded: &[Generation]) {
-        self.change(|identity| identity.begin(next, superseded, BOOT.into()));
+    pub(crate) fn begin_generation(&mut self, next: Generation, superseded: &[Generation]) {
+        self.with_identity(|identity| identity.begin_generation(next, superseded, BOOT.into()));
     }
 
-    pub(crate) fn follow(&mut self) {
-        self.change(|identity| identity.follow(BOOT.into()));
+    pub(crate) fn begin_receiving(&mut self) {
+        self.with_identity(|identity| identity.begin_receiving(BOOT.into()));
     }
 
-    pub(crate) fn close_in(&mut self) {
-        self.change(|identity| identity.close_in(Side::Primary, BOOT.into()));
+    pub(crate) fn begin_mirroring(&mut self) {
+        self.with_identity(|identity| identity.begin_mirroring(Side::Primary, BOOT.into()));
     }
 
     pub(crate) fn adopt(&mut self, sender: &Replica) {
-        self.change(|identity| {
-            identity.follow(BOOT.into());
+        self.with_identity(|identity| {
+            identity.begin_receiving(BOOT.into());
             identity.adopt(&sender.identity());
-            identity.now_in_sync(Side::Secondary, BOOT.into());
+            identity.record_in_sync(Side::Secondary, BOOT.into());
         });
     }
 
@@ -59,17 +59,17 @@ impl Replica {
         if durable && identity.state == ReplicaState::in_sync(Side::Primary) {
             identity.state = ReplicaState::in_sync(Side::DiskPrimary);
         }
-        *self = Replica::of(&identity, BOOT, durable);
+        *self = Replica::from_identity(&identity, BOOT, durable);
     }
 
-    fn change<T>(&mut self, change: impl FnOnce(&mut Identity) -> T) -> T {
+    fn with_identity<T>(&mut self, change: impl FnOnce(&mut Identity) -> T) -> T {
         let mut identity = self.identity();
         let result = change(&mut identity);
-        *self = Replica::of(&identity, BOOT, false);
+        *self = Replica::from_identity(&identity, BOOT, false);
         result
     }
 
-    /// Returns an identity of which this is the summary.
+    /// Returns an identity that has this replica as its summary.
     fn identity(&self) -> Identity {
         let activity = match self.role {
             _ if self.alone => Activity::Alone(Origin::Complete),
@@ -77,21 +77,21 @@ impl Replica {
             Role::Primary => Activity::Mirrored(Side::Primary, Cache::Intact),
             Role::Secondary | Role::None => Activity::Mirrored(Side::Secondary, Cache::Intact),
         };
-        let led = self.history.iter().filter(|past| past.led);
+        let as_primary = self.history.iter().filter(|past| past.was_primary);
         Identity {
             current: self.current.unwrap_or_default(),
             history: self.history.iter().map(|past| past.generation).collect(),
-            led: led.map(|past| past.generation).collect(),
+            primary_generations: as_primary.map(|past| past.generation).collect(),
             state: match self.data {
-                Data::Inconsistent => ReplicaState::Inconsistent(Cache::Intact),
-                Data::Uptodate => ReplicaState::Uptodate(activity),
-                Data::Outdated => ReplicaState::Outdated(activity),
+                DataState::Inconsistent => ReplicaState::Inconsistent(Cache::Intact),
+                DataState::Uptodate => ReplicaState::Uptodate(activity),
+                DataState::Outdated => ReplicaState::Outdated(activity),
             },
             boot_id: if self.rebooted { PREVIOUS_BOOT } else { BOOT }.into(),
             intent: self.intent,
-            tried: self.tried.clone(),
+            abandoned_intents: self.abandoned_intents.clone(),
             yielded_to: self.yielded_to,
-            right: self.right,
+            lease_holder: self.lease_holder,
             ..Identity::create("fixture")
         }
     }

@@ -1,54 +1,62 @@
-//! The directories of a module as one replica: what decides looks at one.
+//! Merges the replicas of a module's directories into one, on which all decisions are based.
 //!
-//! All directories of a node are at the same generation. Where they are not, the node's copy as a whole is at none: a primary
-//! may have been interrupted while it began one, which the records prove; else the copy is torn, and counts as half a copy of the
-//! newest. So of two nodes, the one that is ahead in some directory and behind in none is ahead, and one that is behind in any
-//! cannot lead.
+//! Normally all directories of a node are at the same generation. They may differ if a primary was
+//! interrupted while starting a generation, which its records then prove. Otherwise the copy is
+//! torn and counts as an inconsistent copy of the newest generation.
+//!
+//! Consequently, a node that is ahead in some directory and behind in none is ahead, and a node
+//! that is behind in any directory cannot become primary.
 
-use super::{Data, Generation, HISTORY, Past, Replica, Right, Role, TRIED};
+use super::{
+    DataState, Generation, LeaseHolder, MAX_ABANDONED_INTENTS, MAX_HISTORY, PastGeneration,
+    Replica, Role,
+};
 
-/// What the directories are together; the first decides where they cannot differ in order.
-pub fn together(directories: &[Replica]) -> Replica {
-    let Some(lead) = newest(directories) else {
+/// Merges the replicas of all directories. The first directory at the newest generation supplies
+/// the fields that normally cannot differ.
+pub fn merge_replicas(directories: &[Replica]) -> Replica {
+    let Some(latest) = find_newest(directories) else {
         return directories.first().cloned().unwrap_or_default();
     };
-    let kept: Vec<&Replica> = directories
+    let replicas: Vec<&Replica> = directories
         .iter()
-        .filter(|one| !is_new(one, lead))
+        .filter(|replica| !is_newly_added(replica, latest))
         .collect();
-    let torn = kept.iter().any(|one| !keeps_pace(one, lead));
-    let data = kept
+    let torn = replicas
         .iter()
-        .map(|one| one.data)
-        .max_by_key(|data| badness(*data))
-        .unwrap_or(lead.data);
+        .any(|replica| !is_consistent_with(replica, latest));
+    let data = replicas
+        .iter()
+        .map(|replica| replica.data)
+        .max_by_key(|data| data_severity(*data))
+        .unwrap_or(latest.data);
     Replica {
-        current: lead.current,
-        history: histories(lead, &kept),
-        data: if torn { Data::Inconsistent } else { data },
-        role: lead.role,
-        alone: kept.iter().any(|one| one.alone),
-        clean: kept.iter().all(|one| one.clean),
-        whole: kept.iter().all(|one| one.whole),
-        rebooted: kept.iter().any(|one| one.rebooted),
-        intent: kept
+        current: latest.current,
+        history: merge_histories(latest, &replicas),
+        data: if torn { DataState::Inconsistent } else { data },
+        role: latest.role,
+        alone: replicas.iter().any(|replica| replica.alone),
+        clean: replicas.iter().all(|replica| replica.clean),
+        has_all_acked_writes: replicas.iter().all(|replica| replica.has_all_acked_writes),
+        rebooted: replicas.iter().any(|replica| replica.rebooted),
+        intent: replicas
             .iter()
-            .filter_map(|one| one.intent)
-            .find(|intent| lead.current != Some(*intent)),
-        tried: tried(&kept),
-        yielded_to: lead
+            .filter_map(|replica| replica.intent)
+            .find(|intent| latest.current != Some(*intent)),
+        abandoned_intents: merge_abandoned_intents(&replicas),
+        yielded_to: latest
             .yielded_to
-            .or_else(|| kept.iter().find_map(|one| one.yielded_to)),
-        right: kept
+            .or_else(|| replicas.iter().find_map(|replica| replica.yielded_to)),
+        lease_holder: replicas
             .iter()
-            .map(|one| one.right)
-            .min_by_key(|right| strength(*right))
-            .unwrap_or(lead.right),
+            .map(|replica| replica.lease_holder)
+            .min_by_key(|holder| lease_rank(*holder))
+            .unwrap_or(latest.lease_holder),
     }
 }
 
-/// The first that is in no other one's past.
-fn newest(directories: &[Replica]) -> Option<&Replica> {
+/// Returns the first replica whose generation is not in the history of another.
+fn find_newest(directories: &[Replica]) -> Option<&Replica> {
     let past = |generation: Generation| {
         directories.iter().any(|other| {
             other
@@ -57,55 +65,58 @@ fn newest(directories: &[Replica]) -> Option<&Replica> {
                 .any(|past| past.generation == generation)
         })
     };
-    let latest = directories
+    let unsuperseded = directories
         .iter()
-        .find(|one| one.current.is_some_and(|current| !past(current)));
-    latest.or_else(|| directories.iter().find(|one| one.current.is_some()))
+        .find(|replica| replica.current.is_some_and(|current| !past(current)));
+    unsuperseded.or_else(|| directories.iter().find(|replica| replica.current.is_some()))
 }
 
-/// A directory that was added since this node led the module: what is in it here goes with the rest.
-fn is_new(one: &Replica, lead: &Replica) -> bool {
-    one.current.is_none() && one.role == Role::None && lead.role == Role::Primary
+/// Returns true for a directory that was added after this node became primary. Its local content
+/// becomes part of the module's data.
+fn is_newly_added(replica: &Replica, latest: &Replica) -> bool {
+    replica.current.is_none() && replica.role == Role::None && latest.role == Role::Primary
 }
 
-/// At the same generation, or at the one before, where this node was interrupted while it began the next.
-fn keeps_pace(one: &Replica, lead: &Replica) -> bool {
-    if one.current == lead.current {
+/// Returns true if `replica` is at the generation of `latest`, or at an earlier one because this
+/// node was interrupted while starting the next.
+fn is_consistent_with(replica: &Replica, latest: &Replica) -> bool {
+    if replica.current == latest.current {
         return true;
     }
-    let Some(past) = lead
+    let Some(past) = latest
         .history
         .iter()
-        .find(|past| Some(past.generation) == one.current)
+        .find(|past| Some(past.generation) == replica.current)
     else {
         return false;
     };
-    let led_both = past.led && one.role == Role::Primary;
-    let was_about_to = one.intent.is_some() && one.intent == lead.current;
-    lead.role == Role::Primary && (led_both || was_about_to)
+    let was_primary_in_both = past.was_primary && replica.role == Role::Primary;
+    let has_matching_intent = replica.intent.is_some() && replica.intent == latest.current;
+    latest.role == Role::Primary && (was_primary_in_both || has_matching_intent)
 }
 
-fn badness(data: Data) -> u8 {
+fn data_severity(data: DataState) -> u8 {
     match data {
-        Data::Uptodate => 0,
-        Data::Outdated => 1,
-        Data::Inconsistent => 2,
+        DataState::Uptodate => 0,
+        DataState::Outdated => 1,
+        DataState::Inconsistent => 2,
     }
 }
 
-/// Whose consent is needed: where records differ, the one that allows least.
-fn strength(right: Right) -> u8 {
-    match right {
-        Right::Peer => 0,
-        Right::Quorum => 1,
-        Right::Here => 2,
+/// Ranks lease holders by how much they permit this node. If the records differ, the most
+/// restrictive one applies.
+fn lease_rank(holder: LeaseHolder) -> u8 {
+    match holder {
+        LeaseHolder::Peer => 0,
+        LeaseHolder::Quorum => 1,
+        LeaseHolder::Here => 2,
     }
 }
 
-fn histories(lead: &Replica, all: &[&Replica]) -> Vec<Past> {
-    let mut history = lead.history.clone();
-    for past in all.iter().flat_map(|one| &one.history) {
-        if Some(past.generation) != lead.current
+fn merge_histories(latest: &Replica, all: &[&Replica]) -> Vec<PastGeneration> {
+    let mut history = latest.history.clone();
+    for past in all.iter().flat_map(|replica| &replica.history) {
+        if Some(past.generation) != latest.current
             && !history
                 .iter()
                 .any(|known| known.generation == past.generation)
@@ -113,25 +124,25 @@ fn histories(lead: &Replica, all: &[&Replica]) -> Vec<Past> {
             history.push(*past);
         }
     }
-    history.truncate(HISTORY);
+    history.truncate(MAX_HISTORY);
     history
 }
 
-fn tried(all: &[&Replica]) -> Vec<Generation> {
+fn merge_abandoned_intents(all: &[&Replica]) -> Vec<Generation> {
     let mut tried: Vec<Generation> = Vec::new();
-    for one in all.iter().flat_map(|one| &one.tried) {
-        if !tried.contains(one) {
-            tried.push(*one);
+    for replica in all.iter().flat_map(|replica| &replica.abandoned_intents) {
+        if !tried.contains(replica) {
+            tried.push(*replica);
         }
     }
-    let surplus = tried.len().saturating_sub(TRIED);
+    let surplus = tried.len().saturating_sub(MAX_ABANDONED_INTENTS);
     tried.drain(..surplus);
     tried
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Candidate, Leader, NoLeader, Relation, elect, relation};
+    use super::super::{Candidate, Election, NoWinnerReason, Relation, elect, relation};
     use super::*;
     use crate::NodeId;
     use uuid::Uuid;
@@ -140,24 +151,24 @@ mod tests {
         Uuid::from_u128(number)
     }
 
-    /// A replica at the last of these generations, all led here.
-    fn led(generations: &[u128]) -> Replica {
+    /// Returns a replica at the last of these generations, which was the primary in all of them.
+    fn primary_at(generations: &[u128]) -> Replica {
         let mut replica = Replica::first(g(generations[0]));
         for &generation in &generations[1..] {
-            replica.commit(g(generation), &[]);
+            replica.begin_generation(g(generation), &[]);
         }
         replica
     }
 
-    /// A copy of it that followed to the end.
-    fn copy(of: &Replica) -> Replica {
+    /// Returns a fully synchronised secondary of the replica.
+    fn secondary_of(source: &Replica) -> Replica {
         let mut replica = Replica::default();
-        replica.follow();
-        replica.adopt(of);
+        replica.begin_receiving();
+        replica.adopt(source);
         replica
     }
 
-    fn party(node: u16, replica: Replica) -> Candidate {
+    fn candidate(node: u16, replica: Replica) -> Candidate {
         Candidate {
             node: NodeId(node),
             replica,
@@ -166,178 +177,217 @@ mod tests {
         }
     }
 
-    fn related(mine: &[Replica], theirs: &[Replica]) -> Relation {
-        relation(&together(mine), &together(theirs))
+    fn merged_relation(local: &[Replica], remote: &[Replica]) -> Relation {
+        relation(&merge_replicas(local), &merge_replicas(remote))
     }
 
-    fn leader(mine: &[Replica], theirs: &[Replica]) -> Leader {
+    fn merged_election(local: &[Replica], remote: &[Replica]) -> Election {
         elect(
-            &party(0, together(mine)),
-            &party(1, together(theirs)),
+            &candidate(0, merge_replicas(local)),
+            &candidate(1, merge_replicas(remote)),
             false,
         )
     }
 
     #[test]
-    fn one_directory_is_what_it_is() {
-        let mut replica = led(&[1, 2]);
-        replica.intend(g(9));
-        replica.tried.push(g(8));
-        assert_eq!(together(std::slice::from_ref(&replica)), replica);
-        assert_eq!(together(&[Replica::default()]), Replica::default());
-        let nothing: Replica = together(&[]);
+    fn single_directory_is_unchanged() {
+        let mut replica = primary_at(&[1, 2]);
+        replica.record_intent(g(9));
+        replica.abandoned_intents.push(g(8));
+        assert_eq!(merge_replicas(std::slice::from_ref(&replica)), replica);
+        assert_eq!(merge_replicas(&[Replica::default()]), Replica::default());
+        let nothing: Replica = merge_replicas(&[]);
         assert_eq!(nothing, Replica::default());
     }
 
     #[test]
-    fn equal_in_all_is_equal() {
-        let lead = led(&[1, 2]);
+    fn equal_in_all_directories_is_same() {
+        let primary = primary_at(&[1, 2]);
         assert_eq!(
-            related(&[lead.clone(), lead.clone()], &[copy(&lead), copy(&lead)]),
+            merged_relation(
+                &[primary.clone(), primary.clone()],
+                &[secondary_of(&primary), secondary_of(&primary)]
+            ),
             Relation::Same
         );
     }
 
     #[test]
-    fn ahead_in_all_is_ahead() {
-        let (old, new) = (led(&[1]), led(&[1, 2]));
+    fn ahead_in_all_directories_is_ahead() {
+        let (old, new) = (primary_at(&[1]), primary_at(&[1, 2]));
         assert_eq!(
-            related(&[new.clone(), new], &[copy(&old), copy(&old)]),
+            merged_relation(
+                &[new.clone(), new],
+                &[secondary_of(&old), secondary_of(&old)]
+            ),
             Relation::Ahead
         );
     }
 
-    /// Interrupted between the directories while it went on alone: what it has is a whole copy, and ahead.
+    /// The node was interrupted between two directories while starting a degraded generation. Its
+    /// copy is complete and ahead.
     #[test]
     fn ahead_in_one_and_equal_in_the_other_is_ahead() {
-        let (old, new) = (led(&[1]), led(&[1, 2]));
-        let mine = [
+        let (old, new) = (primary_at(&[1]), primary_at(&[1, 2]));
+        let local = [
             new,
             Replica {
                 alone: false,
                 ..old.clone()
             },
         ];
-        let theirs = [copy(&old), copy(&old)];
-        assert_eq!(together(&mine).data, Data::Uptodate);
-        assert_eq!(related(&mine, &theirs), Relation::Ahead);
+        let remote = [secondary_of(&old), secondary_of(&old)];
+        assert_eq!(merge_replicas(&local).data, DataState::Uptodate);
+        assert_eq!(merged_relation(&local, &remote), Relation::Ahead);
         assert_eq!(
-            (leader(&mine, &theirs), leader(&theirs, &mine)),
-            (Leader::Me, Leader::Peer)
+            (
+                merged_election(&local, &remote),
+                merged_election(&remote, &local)
+            ),
+            (Election::Local, Election::Peer)
         );
-        let reversed = [mine[1].clone(), mine[0].clone()];
-        assert_eq!(together(&reversed).current, Some(g(2)));
-        assert_eq!(leader(&reversed, &theirs), Leader::Me);
+        let reversed = [local[1].clone(), local[0].clone()];
+        assert_eq!(merge_replicas(&reversed).current, Some(g(2)));
+        assert_eq!(merged_election(&reversed, &remote), Election::Local);
     }
 
     #[test]
-    fn a_secondary_that_is_behind_in_one_directory_cannot_lead() {
-        let (old, new) = (led(&[1]), led(&[1, 2]));
-        let theirs = [copy(&new), copy(&old)];
-        assert_eq!(together(&theirs).data, Data::Inconsistent);
-        assert_eq!(leader(&[new.clone(), new], &theirs), Leader::Me);
+    fn secondary_behind_in_one_directory_is_not_elected() {
+        let (old, new) = (primary_at(&[1]), primary_at(&[1, 2]));
+        let remote = [secondary_of(&new), secondary_of(&old)];
+        assert_eq!(merge_replicas(&remote).data, DataState::Inconsistent);
+        assert_eq!(
+            merged_election(&[new.clone(), new], &remote),
+            Election::Local
+        );
     }
 
     #[test]
-    fn ahead_in_some_and_behind_in_others_has_parted() {
-        let (old, mine, theirs) = (led(&[1]), led(&[1, 2]), led(&[1, 3]));
-        let (a, b) = ([mine, old.clone()], [old, theirs]);
-        assert!(matches!(related(&a, &b), Relation::Parted { .. }));
-        assert_eq!(leader(&a, &b), Leader::Nobody(NoLeader::Split));
+    fn ahead_and_behind_is_split_brain() {
+        let (old, local, remote) = (primary_at(&[1]), primary_at(&[1, 2]), primary_at(&[1, 3]));
+        let (a, b) = ([local, old.clone()], [old, remote]);
+        assert!(matches!(merged_relation(&a, &b), Relation::Diverged { .. }));
+        assert_eq!(
+            merged_election(&a, &b),
+            Election::NoWinner(NoWinnerReason::SplitBrain)
+        );
     }
 
-    /// One directory follows the peer's history already, the other still has its own.
+    /// One directory has already adopted the peer's history, while the other still has the local
+    /// one.
     #[test]
-    fn a_copy_of_two_histories_is_no_copy() {
-        let (mine, theirs) = (led(&[1, 2]), led(&[1, 3]));
-        let torn = [copy(&theirs), mine];
-        assert_eq!(together(&torn).data, Data::Inconsistent);
-        assert_eq!(leader(&[theirs.clone(), theirs], &torn), Leader::Me);
-    }
-
-    #[test]
-    fn a_resync_of_one_directory_is_a_resync() {
-        let lead = led(&[1]);
-        let mut syncing = copy(&lead);
-        syncing.follow();
-        let copies = [copy(&lead), syncing];
-        assert_eq!(together(&copies).data, Data::Inconsistent);
-        assert_eq!(leader(&copies, &[lead.clone(), lead]), Leader::Peer);
+    fn mixed_histories_are_inconsistent() {
+        let (local, remote) = (primary_at(&[1, 2]), primary_at(&[1, 3]));
+        let torn = [secondary_of(&remote), local];
+        assert_eq!(merge_replicas(&torn).data, DataState::Inconsistent);
+        assert_eq!(
+            merged_election(&[remote.clone(), remote], &torn),
+            Election::Local
+        );
     }
 
     #[test]
-    fn who_gave_way_in_one_directory_gave_way() {
-        let lead = led(&[1]);
-        let mut gave = copy(&lead);
-        gave.yield_to(g(2));
-        let seen = together(&[copy(&lead), gave]);
-        assert_eq!((seen.data, seen.yielded_to), (Data::Outdated, Some(g(2))));
+    fn resync_of_one_directory_makes_module_inconsistent() {
+        let primary = primary_at(&[1]);
+        let mut syncing = secondary_of(&primary);
+        syncing.begin_receiving();
+        let copies = [secondary_of(&primary), syncing];
+        assert_eq!(merge_replicas(&copies).data, DataState::Inconsistent);
+        assert_eq!(
+            merged_election(&copies, &[primary.clone(), primary]),
+            Election::Peer
+        );
     }
 
-    /// A promotion that was interrupted: the intent proves from what the new generation was to begin.
     #[test]
-    fn a_promotion_that_began_in_one_directory_is_whole() {
-        let lead = led(&[1]);
-        let mut other = copy(&lead);
-        other.intend(g(2));
+    fn yielding_in_one_directory_outdates_module() {
+        let primary = primary_at(&[1]);
+        let mut yielded = secondary_of(&primary);
+        yielded.yield_to(g(2));
+        let merged = merge_replicas(&[secondary_of(&primary), yielded]);
+        assert_eq!(
+            (merged.data, merged.yielded_to),
+            (DataState::Outdated, Some(g(2)))
+        );
+    }
+
+    /// After an interrupted promotion, the intent proves that the other directory was about to
+    /// start the same generation.
+    #[test]
+    fn interrupted_promotion_is_consistent() {
+        let primary = primary_at(&[1]);
+        let mut other = secondary_of(&primary);
+        other.record_intent(g(2));
         let mut first = other.clone();
-        first.commit(g(2), &[]);
+        first.begin_generation(g(2), &[]);
         for directories in [
             [first.clone(), other.clone()],
             [other.clone(), first.clone()],
         ] {
-            let seen = together(&directories);
+            let merged = merge_replicas(&directories);
             assert_eq!(
-                (seen.current, seen.data, seen.intent),
-                (Some(g(2)), Data::Uptodate, None)
+                (merged.current, merged.data, merged.intent),
+                (Some(g(2)), DataState::Uptodate, None)
             );
         }
-        // Without that proof it is torn.
-        assert_eq!(together(&[first, copy(&lead)]).data, Data::Inconsistent);
-    }
-
-    #[test]
-    fn a_directory_that_was_added_goes_with_the_node_that_led() {
-        let lead = led(&[1, 2]);
-        let (mine, theirs) = (
-            [lead.clone(), Replica::default()],
-            [copy(&lead), Replica::default()],
-        );
+        // Without the intent, the copy is torn.
         assert_eq!(
-            (together(&mine).data, together(&theirs).data),
-            (Data::Uptodate, Data::Inconsistent)
-        );
-        assert_eq!(
-            (leader(&mine, &theirs), leader(&theirs, &mine)),
-            (Leader::Me, Leader::Peer)
+            merge_replicas(&[first, secondary_of(&primary)]).data,
+            DataState::Inconsistent
         );
     }
 
     #[test]
-    fn a_copy_whose_other_directory_never_came_is_half() {
-        let lead = led(&[1]);
+    fn added_directory_is_taken_from_last_primary() {
+        let primary = primary_at(&[1, 2]);
+        let (local, remote) = (
+            [primary.clone(), Replica::default()],
+            [secondary_of(&primary), Replica::default()],
+        );
+        assert_eq!(
+            (merge_replicas(&local).data, merge_replicas(&remote).data),
+            (DataState::Uptodate, DataState::Inconsistent)
+        );
+        assert_eq!(
+            (
+                merged_election(&local, &remote),
+                merged_election(&remote, &local)
+            ),
+            (Election::Local, Election::Peer)
+        );
+    }
+
+    #[test]
+    fn unsynced_directory_makes_module_inconsistent() {
+        let primary = primary_at(&[1]);
         let mut joined = Replica::default();
-        joined.follow();
+        joined.begin_receiving();
         joined.role = Role::Secondary;
-        assert_eq!(together(&[copy(&lead), joined]).data, Data::Inconsistent);
+        assert_eq!(
+            merge_replicas(&[secondary_of(&primary), joined]).data,
+            DataState::Inconsistent
+        );
     }
 
     #[test]
-    fn what_allows_least_counts() {
-        let lead = led(&[1]);
-        let mut armed = copy(&lead);
-        armed.right = Right::Quorum;
-        assert_eq!(together(&[armed.clone(), copy(&lead)]).right, Right::Peer);
+    fn most_restrictive_state_wins() {
+        let primary = primary_at(&[1]);
+        let mut armed = secondary_of(&primary);
+        armed.lease_holder = LeaseHolder::Quorum;
         assert_eq!(
-            together(&[armed.clone(), armed.clone()]).right,
-            Right::Quorum
+            merge_replicas(&[armed.clone(), secondary_of(&primary)]).lease_holder,
+            LeaseHolder::Peer
         );
-        let cut = Replica {
-            whole: false,
+        assert_eq!(
+            merge_replicas(&[armed.clone(), armed.clone()]).lease_holder,
+            LeaseHolder::Quorum
+        );
+        let after_power_cut = Replica {
+            has_all_acked_writes: false,
             rebooted: true,
             ..armed.clone()
         };
-        let seen = together(&[armed, cut]);
-        assert!(!seen.whole && seen.rebooted);
+        let merged = merge_replicas(&[armed, after_power_cut]);
+        assert!(!merged.has_all_acked_writes && merged.rebooted);
     }
 }

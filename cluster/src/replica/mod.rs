@@ -9,59 +9,68 @@ mod group;
 #[cfg(test)]
 mod tests;
 
-pub use elect::{Candidate, Leader, NoLeader, Relation, elect, relation};
-pub use fsrepl::node::identity::{Identity, Right, Role, Side};
-pub use fsrepl::report::Data;
-pub use group::together;
+pub use elect::{Candidate, Election, NoWinnerReason, Relation, elect, relation};
+pub use fsrepl::node::identity::{Identity, LeaseHolder, Role, Side};
+pub use fsrepl::report::DataState;
+pub use group::merge_replicas;
 
 use fsrepl::node::identity::Activity;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// One history of the data. A new one begins whenever a node goes on without the other.
+/// The ID of one period in the history of the data. A new generation starts whenever a node
+/// continues without its peer.
 pub type Generation = Uuid;
 
-/// Former generations that are remembered.
-pub const HISTORY: usize = 64;
-/// Intents that came to nothing and are remembered until the next generation. Each needs a lost peer, so there are few.
-pub const TRIED: usize = 16;
+/// The number of previous generations that are retained.
+pub const MAX_HISTORY: usize = 64;
+/// The number of abandoned intents that are retained until the next generation. Each one requires a
+/// loss of the peer, so there are few.
+pub const MAX_ABANDONED_INTENTS: usize = 16;
 
-/// A generation of the past.
+/// A previous generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Past {
-    /// Which.
+pub struct PastGeneration {
+    /// The ID of the generation.
     pub generation: Generation,
-    /// This node was the primary of it.
-    pub led: bool,
+    /// True if this node was its primary.
+    #[serde(rename = "led")]
+    pub was_primary: bool,
 }
 
-/// What a node knows of its own data.
+/// The state of a node's copy of the data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// The generation; none before the first copy is complete.
+    /// The current generation, or `None` until the initial sync has completed.
     pub current: Option<Generation>,
-    /// Newest first; also generations that were claimed and given up, so that nobody takes them for a rival's.
-    pub history: Vec<Past>,
-    /// What is known of the data.
-    pub data: Data,
-    /// Last role in the current generation.
+    /// The previous generations, newest first. Abandoned claims are included, so that they are not
+    /// mistaken for a diverged history.
+    pub history: Vec<PastGeneration>,
+    /// The state of the data.
+    pub data: DataState,
+    /// The node's last role in the current generation.
     pub role: Role,
-    /// This node went on without the peer: nobody else has what it acknowledged since.
+    /// True if this node has continued degraded, so that no other node has the writes that it
+    /// acknowledged since.
     pub alone: bool,
-    /// Left in order: everything is on both disks.
+    /// True after a clean shutdown, when all data is on both disks.
     pub clean: bool,
-    /// Nothing that was acknowledged from memory can be missing.
-    pub whole: bool,
-    /// The host has restarted since the current generation was entered: the disk may have been put back in time.
+    /// True if no write that was acknowledged from memory can be missing.
+    #[serde(rename = "whole")]
+    pub has_all_acked_writes: bool,
+    /// True if the host has rebooted since it entered the current generation, so the disk may have
+    /// been rolled back.
     pub rebooted: bool,
-    /// A generation that was asked for, before the answer.
+    /// A generation that has been requested and not yet granted or refused.
     pub intent: Option<Generation>,
-    /// Generations that were asked for and given up.
-    pub tried: Vec<Generation>,
-    /// The generation of the peer for which this node became outdated.
+    /// Generations that were requested and then abandoned.
+    #[serde(rename = "tried")]
+    pub abandoned_intents: Vec<Generation>,
+    /// The peer's generation for which this node agreed to become outdated.
     pub yielded_to: Option<Generation>,
-    /// Who may begin the next generation.
-    pub right: Right,
+    /// The holder of the failover lease, which may start the next generation.
+    #[serde(rename = "right")]
+    pub lease_holder: LeaseHolder,
 }
 
 impl Default for Replica {
@@ -69,23 +78,23 @@ impl Default for Replica {
         Replica {
             current: None,
             history: Vec::new(),
-            data: Data::Inconsistent,
+            data: DataState::Inconsistent,
             role: Role::None,
             alone: false,
             clean: false,
-            whole: true,
+            has_all_acked_writes: true,
             rebooted: false,
             intent: None,
-            tried: Vec::new(),
+            abandoned_intents: Vec::new(),
             yielded_to: None,
-            right: Right::Peer,
+            lease_holder: LeaseHolder::Peer,
         }
     }
 }
 
 impl Replica {
-    /// Whether `generation` is this data's, now or in the past.
-    pub fn knows(&self, generation: Generation) -> bool {
+    /// Returns true if `generation` is the current generation or is in the history.
+    pub fn has_generation(&self, generation: Generation) -> bool {
         self.current == Some(generation)
             || self
                 .history
@@ -93,7 +102,7 @@ impl Replica {
                 .any(|past| past.generation == generation)
     }
 
-    /// The current generation and those before it, newest first.
+    /// Returns the current generation and the previous ones, newest first.
     pub fn lineage(&self) -> Vec<Generation> {
         self.current
             .into_iter()
@@ -101,23 +110,29 @@ impl Replica {
             .collect()
     }
 
-    /// Every generation that this node ever asked for since the current one began and did not get.
+    /// Returns every generation that this node has requested, and not obtained, since the current
+    /// one started.
     pub fn attempts(&self) -> Vec<Generation> {
-        self.tried.iter().copied().chain(self.intent).collect()
+        self.abandoned_intents
+            .iter()
+            .copied()
+            .chain(self.intent)
+            .collect()
     }
 
-    /// The replica of `identity` in boot `boot`. `durable`: what is acknowledged is on the disk (`ack = "disk"`).
-    pub fn of(identity: &Identity, boot: &str, durable: bool) -> Replica {
+    /// Summarises `identity` as seen in the boot with ID `boot`. `durable` is true if acknowledged
+    /// writes are on disk (`ack = "disk"`).
+    pub fn from_identity(identity: &Identity, boot: &str, durable: bool) -> Replica {
         let current = Some(identity.current).filter(|generation| !generation.is_nil());
-        let past = |&generation: &Generation| Past {
+        let past = |&generation: &Generation| PastGeneration {
             generation,
-            led: identity.led.contains(&generation),
+            was_primary: identity.primary_generations.contains(&generation),
         };
         Replica {
             current,
             history: identity.history.iter().map(past).collect(),
             data: if current.is_none() {
-                Data::Inconsistent
+                DataState::Inconsistent
             } else {
                 identity.data()
             },
@@ -125,12 +140,13 @@ impl Replica {
             alone: identity.state.is_alone(),
             clean: matches!(identity.state.activity(), Some(Activity::Clean(_))),
             // A primary records the mode in which it ran, so a later change of `ack` hides nothing.
-            whole: !identity.lost_power(boot) || durable && identity.state.role() != Role::Primary,
+            has_all_acked_writes: !identity.has_lost_cache(boot)
+                || durable && identity.state.role() != Role::Primary,
             rebooted: identity.boot_id != boot,
             intent: identity.intent,
-            tried: identity.tried.clone(),
+            abandoned_intents: identity.abandoned_intents.clone(),
             yielded_to: identity.yielded_to,
-            right: identity.right,
+            lease_holder: identity.lease_holder,
         }
     }
 }

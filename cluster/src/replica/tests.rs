@@ -7,17 +7,17 @@ fn generation(number: u128) -> Generation {
     Uuid::from_u128(number)
 }
 
-/// A pair in sync in generation 1: `(primary, secondary)`.
+/// Returns a pair that is in sync in generation 1, as `(primary, secondary)`.
 fn pair() -> (Replica, Replica) {
     let mut primary = Replica::first(generation(1));
-    primary.close_in();
+    primary.begin_mirroring();
     let mut secondary = Replica::default();
-    secondary.follow();
+    secondary.begin_receiving();
     secondary.adopt(&primary);
     (primary, secondary)
 }
 
-fn party(node: u16, replica: &Replica) -> Candidate {
+fn candidate(node: u16, replica: &Replica) -> Candidate {
     Candidate {
         node: NodeId(node),
         replica: replica.clone(),
@@ -27,227 +27,240 @@ fn party(node: u16, replica: &Replica) -> Candidate {
 }
 
 #[track_caller]
-fn leads(first: &Replica, second: &Replica, resolves: bool, expected: Leader) {
-    let (one, two) = (party(1, first), party(2, second));
-    assert_eq!(elect(&one, &two, resolves), expected);
+fn assert_election(
+    first: &Replica,
+    second: &Replica,
+    resolves_split_brain: bool,
+    expected: Election,
+) {
+    let (one, two) = (candidate(1, first), candidate(2, second));
+    assert_eq!(elect(&one, &two, resolves_split_brain), expected);
     let mirrored = match expected {
-        Leader::Me => Leader::Peer,
-        Leader::Peer => Leader::Me,
-        nobody => nobody,
+        Election::Local => Election::Peer,
+        Election::Peer => Election::Local,
+        no_winner => no_winner,
     };
     assert_eq!(
-        elect(&two, &one, resolves),
+        elect(&two, &one, resolves_split_brain),
         mirrored,
-        "the other node comes to another answer"
+        "both nodes must reach the same result"
     );
 }
 
 #[test]
-fn the_last_primary_leads_a_pair_in_sync() {
+fn last_primary_wins_when_in_sync() {
     let (primary, secondary) = pair();
-    leads(&primary, &secondary, false, Leader::Me);
-    leads(&secondary, &primary, false, Leader::Peer);
+    assert_election(&primary, &secondary, false, Election::Local);
+    assert_election(&secondary, &primary, false, Election::Peer);
 }
 
 #[test]
-fn who_lost_its_memory_leaves_the_lead_to_who_did_not() {
+fn node_with_intact_page_cache_wins() {
     let (mut primary, mut secondary) = pair();
     primary.reboot(false);
-    leads(&primary, &secondary, false, Leader::Peer);
+    assert_election(&primary, &secondary, false, Election::Peer);
     secondary.reboot(false);
-    leads(&primary, &secondary, false, Leader::Me);
+    assert_election(&primary, &secondary, false, Election::Local);
 }
 
 #[test]
-fn with_everything_on_disk_a_power_cut_loses_nothing() {
+fn power_cut_loses_nothing_with_disk_acks() {
     let (mut primary, mut secondary) = pair();
     primary.reboot(true);
     secondary.reboot(true);
-    leads(&primary, &secondary, false, Leader::Me);
+    assert_election(&primary, &secondary, false, Election::Local);
 }
 
-/// Found by the simulator: with `ack = "disk"`, a primary whose disk was put back to a snapshot led from it, over a secondary
-/// that had everything.
+/// Regression test from the simulator: with `ack = "disk"`, a primary whose disk was rolled back to
+/// a snapshot was elected over a complete secondary.
 #[test]
-fn whose_disk_may_be_old_leaves_the_lead_to_whose_is_not() {
+fn node_that_did_not_reboot_wins() {
     let (mut primary, secondary) = pair();
     primary.reboot(true);
-    leads(&primary, &secondary, false, Leader::Peer);
+    assert_election(&primary, &secondary, false, Election::Peer);
     let (primary, mut secondary) = pair();
     secondary.reboot(true);
-    leads(&primary, &secondary, false, Leader::Me);
+    assert_election(&primary, &secondary, false, Election::Local);
 }
 
-/// Found by the simulator: the witness had granted, the primary lost its power before it heard of it, and led without what it
-/// had acknowledged from memory, because the secondary had been refused.
+/// Regression test from the simulator: the primary lost power before it received the witness's
+/// grant. Because the secondary had been refused, the primary was elected although it lacked writes
+/// that it had acknowledged from memory.
 #[test]
-fn a_refusal_for_what_never_began_is_void_when_both_meet() {
+fn refusal_for_unstarted_generation_is_void() {
     let (mut primary, mut secondary) = pair();
-    let next = primary.intend(generation(2));
-    secondary.superseded();
+    let next = primary.record_intent(generation(2));
+    secondary.mark_superseded();
     primary.reboot(false);
-    leads(&primary, &secondary, false, Leader::Peer);
-    primary.commit(next, &[]);
-    leads(&primary, &secondary, false, Leader::Me);
+    assert_election(&primary, &secondary, false, Election::Peer);
+    primary.begin_generation(next, &[]);
+    assert_election(&primary, &secondary, false, Election::Local);
 }
 
 #[test]
-fn who_went_on_leads_and_who_consented_does_not() {
+fn degraded_primary_wins_over_consenting_secondary() {
     let (mut primary, mut secondary) = pair();
-    let next = primary.intend(generation(2));
+    let next = primary.record_intent(generation(2));
     secondary.yield_to(next);
-    primary.commit(next, &secondary.tried);
+    primary.begin_generation(next, &secondary.abandoned_intents);
     assert_eq!(relation(&primary, &secondary), Relation::Ahead);
-    leads(&primary, &secondary, false, Leader::Me);
+    assert_election(&primary, &secondary, false, Election::Local);
 }
 
 #[test]
-fn a_consent_to_what_never_began_is_void_when_both_meet() {
+fn consent_to_unstarted_generation_is_void() {
     let (mut primary, mut secondary) = pair();
-    let next = primary.intend(generation(2));
+    let next = primary.record_intent(generation(2));
     secondary.yield_to(next);
     primary.reboot(false);
-    // The primary lost its memory before it learned of the consent: the secondary has everything.
-    leads(&primary, &secondary, false, Leader::Peer);
-    primary.commit(next, &[]);
-    leads(&primary, &secondary, false, Leader::Me);
+    // The primary lost its page cache before it received the consent, so only the secondary is
+    // complete.
+    assert_election(&primary, &secondary, false, Election::Peer);
+    primary.begin_generation(next, &[]);
+    assert_election(&primary, &secondary, false, Election::Local);
 }
 
 #[test]
-fn two_who_gave_way_to_each_other_do_not_wait_for_ever() {
+fn mutual_yield_does_not_deadlock() {
     let (mut primary, mut secondary) = pair();
     let (one, two) = (
-        primary.intend(generation(2)),
-        secondary.intend(generation(3)),
+        primary.record_intent(generation(2)),
+        secondary.record_intent(generation(3)),
     );
     primary.yield_to(two);
     secondary.yield_to(one);
-    leads(&primary, &secondary, false, Leader::Me);
+    assert_election(&primary, &secondary, false, Election::Local);
 }
 
 #[test]
-fn parted_histories_are_for_the_operator_or_for_the_rule() {
+fn split_brain_needs_operator_or_automatic_rule() {
     let (mut primary, mut secondary) = pair();
-    primary.commit(generation(2), &[]);
-    secondary.commit(generation(3), &[]);
-    leads(&primary, &secondary, false, Leader::Nobody(NoLeader::Split));
-    leads(&primary, &secondary, true, Leader::Me);
+    primary.begin_generation(generation(2), &[]);
+    secondary.begin_generation(generation(3), &[]);
+    assert_election(
+        &primary,
+        &secondary,
+        false,
+        Election::NoWinner(NoWinnerReason::SplitBrain),
+    );
+    assert_election(&primary, &secondary, true, Election::Local);
 }
 
 #[test]
-fn half_a_copy_never_leads() {
+fn inconsistent_copy_is_never_elected() {
     let (primary, mut secondary) = pair();
-    secondary.follow();
-    leads(&primary, &secondary, false, Leader::Me);
-    let mut stopped = party(1, &primary);
+    secondary.begin_receiving();
+    assert_election(&primary, &secondary, false, Election::Local);
+    let mut stopped = candidate(1, &primary);
     stopped.willing = false;
     assert_eq!(
-        elect(&party(2, &secondary), &stopped, false),
-        Leader::Nobody(NoLeader::Unwilling)
+        elect(&candidate(2, &secondary), &stopped, false),
+        Election::NoWinner(NoWinnerReason::Unwilling)
     );
 }
 
 #[test]
-fn nothing_anywhere_waits_for_the_operator() {
-    leads(
+fn empty_or_unrelated_replicas_need_operator() {
+    assert_election(
         &Replica::default(),
         &Replica::default(),
         true,
-        Leader::Nobody(NoLeader::First),
+        Election::NoWinner(NoWinnerReason::FirstStart),
     );
     let (primary, _) = pair();
-    leads(&primary, &Replica::default(), true, Leader::Me);
-    leads(
+    assert_election(&primary, &Replica::default(), true, Election::Local);
+    assert_election(
         &primary,
         &Replica::first(generation(9)),
         true,
-        Leader::Nobody(NoLeader::Unrelated),
+        Election::NoWinner(NoWinnerReason::Unrelated),
     );
 }
 
 #[test]
-fn an_abandoned_claim_is_no_rival() {
+fn abandoned_claim_is_not_split_brain() {
     let (mut primary, mut secondary) = pair();
-    let theirs = secondary.intend(generation(3));
-    let next = primary.intend(generation(2));
+    let peer_intent = secondary.record_intent(generation(3));
+    let next = primary.record_intent(generation(2));
     secondary.yield_to(next);
-    primary.commit(next, &secondary.tried);
-    assert!(primary.knows(theirs));
+    primary.begin_generation(next, &secondary.abandoned_intents);
+    assert!(primary.has_generation(peer_intent));
     assert_eq!(relation(&secondary, &primary), Relation::Behind);
 }
 
 #[test]
-fn an_intent_survives_until_it_is_answered() {
+fn pending_intent_is_not_replaced() {
     let (mut primary, _) = pair();
-    let first = primary.intend(generation(2));
-    assert_eq!(primary.intend(generation(3)), first);
+    let first = primary.record_intent(generation(2));
+    assert_eq!(primary.record_intent(generation(3)), first);
 }
 
-/// A primary that had handed over took the lead back before the other one, which it had given way to, had begun.
+/// Regression test: a primary that had handed over took the role back before the node to which it
+/// had yielded could start.
 #[test]
-fn who_was_given_way_to_goes_first() {
+fn node_with_consent_wins_until_it_abandons_intent() {
     let mut primary = Replica::first(Uuid::from_u128(1));
     let mut secondary = Replica::default();
-    secondary.follow();
-    primary.close_in();
+    secondary.begin_receiving();
+    primary.begin_mirroring();
     secondary.adopt(&primary);
-    let next = secondary.intend(Uuid::from_u128(2));
+    let next = secondary.record_intent(Uuid::from_u128(2));
     primary.yield_to(next);
-    let party = |node, replica: &Replica| Candidate {
+    let candidate = |node, replica: &Replica| Candidate {
         node: NodeId(node),
         replica: replica.clone(),
         willing: true,
         serving: false,
     };
-    let (one, two) = (party(0, &primary), party(1, &secondary));
-    assert_eq!(elect(&one, &two, true), Leader::Peer);
-    assert_eq!(elect(&two, &one, true), Leader::Me);
-    // What it gave way to never began: it leads as before.
-    secondary.give_up();
-    let two = party(1, &secondary);
-    assert_eq!(elect(&one, &two, true), Leader::Me);
+    let (one, two) = (candidate(0, &primary), candidate(1, &secondary));
+    assert_eq!(elect(&one, &two, true), Election::Peer);
+    assert_eq!(elect(&two, &one, true), Election::Local);
+    // The generation to which the primary yielded was abandoned, so the primary is elected again.
+    secondary.abandon_intent();
+    let two = candidate(1, &secondary);
+    assert_eq!(elect(&one, &two, true), Election::Local);
 }
 
 const BOOT: &str = "boot";
 
-fn seen(identity: &Identity) -> Replica {
-    Replica::of(identity, BOOT, false)
+fn summary(identity: &Identity) -> Replica {
+    Replica::from_identity(identity, BOOT, false)
 }
 
 /// Both nodes used to count as the primary of the last common generation, so the node with the
 /// lower ID won a split brain.
 #[test]
-fn a_promoted_secondary_did_not_lead_the_previous_generation() {
+fn promoted_secondary_was_not_primary_of_previous_generation() {
     let (mut primary, mut secondary) = pair();
-    primary.commit(generation(2), &[]);
-    secondary.commit(generation(3), &[]);
-    leads(&secondary, &primary, true, Leader::Peer);
+    primary.begin_generation(generation(2), &[]);
+    secondary.begin_generation(generation(3), &[]);
+    assert_election(&secondary, &primary, true, Election::Peer);
 }
 
 #[test]
-fn a_power_cut_in_sync_is_remembered() {
+fn power_cut_while_in_sync_is_detected() {
     let mut identity = Identity::create("p");
     assert!(
-        Replica::of(&identity, "other", false).whole,
-        "alone, nobody has more"
+        Replica::from_identity(&identity, "other", false).has_all_acked_writes,
+        "a degraded primary has no peer with more data"
     );
-    identity.close_in(Side::Primary, BOOT.into());
-    assert!(seen(&identity).whole);
-    assert!(!Replica::of(&identity, "other", false).whole);
+    identity.begin_mirroring(Side::Primary, BOOT.into());
+    assert!(summary(&identity).has_all_acked_writes);
+    assert!(!Replica::from_identity(&identity, "other", false).has_all_acked_writes);
     assert!(
-        !Replica::of(&identity, "other", true).whole,
+        !Replica::from_identity(&identity, "other", true).has_all_acked_writes,
         "`ack` was changed to `disk` after the crash"
     );
-    identity.close_in(Side::DiskPrimary, BOOT.into());
+    identity.begin_mirroring(Side::DiskPrimary, BOOT.into());
     assert!(
-        Replica::of(&identity, "other", true).whole,
-        "acknowledged is on the disk"
+        Replica::from_identity(&identity, "other", true).has_all_acked_writes,
+        "acknowledged writes are on disk"
     );
-    identity.close_in(Side::Primary, BOOT.into());
+    identity.begin_mirroring(Side::Primary, BOOT.into());
     identity.close_after_flush();
     assert!(
-        Replica::of(&identity, "other", false).whole,
-        "left in order"
+        Replica::from_identity(&identity, "other", false).has_all_acked_writes,
+        "the shutdown was clean"
     );
-    assert!(Replica::of(&identity, "other", false).clean);
+    assert!(Replica::from_identity(&identity, "other", false).clean);
 }

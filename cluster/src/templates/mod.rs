@@ -1,10 +1,12 @@
-//! Ready modules for known applications: what `understudy module templates` lists and `understudy module create` writes.
+//! Module templates for well-known applications, which `understudy module templates` lists and
+//! `understudy module create` instantiates.
 //!
-//! The folders of `modules/` are compiled in. A template's `module.toml` has places for values; its `template.toml` says
-//! what each value means, so that a value can be checked before anything is written. Scripts have no such places: they
-//! read the module's `[variables]`, so what was tested is what is written, byte for byte.
+//! The directories under `modules/` are compiled into the binary. A template's `module.toml`
+//! contains placeholders, and its `template.toml` describes each value, so that values can be
+//! validated before anything is written. Scripts have no placeholders. They read the module's
+//! `[variables]` instead, so the installed scripts are byte for byte the tested ones.
 //!
-//! Pure: nothing here touches a file system.
+//! This module is pure and does not access the file system.
 
 #[cfg(test)]
 mod tests;
@@ -15,24 +17,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
-/// Values by key, as `--set KEY=VALUE` gives them.
+/// Values by key, as given with `--set KEY=VALUE`.
 pub type Values = BTreeMap<String, String>;
 
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Template {
-    /// What `--from` takes.
+    /// The name to pass to `--from`.
     pub name: &'static str,
     /// `mirror`, `farm` or `service`.
     pub kind: String,
-    /// One line for people.
+    /// A one-line description.
     pub summary: String,
-    /// Its scripts were run against the real application.
+    /// True if the scripts have been tested against the real application.
     pub proven: bool,
-    /// On which version; empty when unproven.
+    /// The application version that was tested. Empty if the template is untested.
     pub proven_on: String,
-    /// What `--set` takes, in the order in which it is shown.
+    /// The keys that `--set` accepts, in display order.
     pub keys: Vec<Key>,
-    /// What the distribution's units of the application are called, before any `@`, `-` or `.`.
+    /// The base name of the distribution's units for the application, before any `@`, `-` or `.`.
     #[serde(skip)]
     pub service: Option<String>,
     #[serde(skip)]
@@ -43,84 +45,86 @@ pub struct Template {
     parts: Vec<Template>,
 }
 
-/// A value that a template takes.
+/// A parameter of a template.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(!deny_unknown_fields)]
 pub struct Key {
-    /// What `--set` calls it.
+    /// The key to pass to `--set`.
     pub name: String,
-    /// What is accepted.
+    /// The kind of value that is accepted.
     pub kind: ValueKind,
-    /// What it says.
+    /// A description of the value.
     pub meaning: String,
-    /// Taken when it is not set; without one the lines that need it are written as comments.
+    /// The default value. Without a value or a default, the lines that use the key are written as
+    /// comments.
     pub default: Option<String>,
-    /// It has to be set.
+    /// True if the key must be set.
     pub required: bool,
-    /// A value that would be accepted.
+    /// An example of a valid value.
     pub example: String,
-    /// Files by which it is found when it is not set: it is the directory of the one that is there. `*` stands for any name.
+    /// File patterns used to detect the value when it is not set. The value is the directory of the
+    /// file that exists. `*` matches any name.
     #[serde(default)]
     pub beside: Vec<String>,
 }
 
-/// One file to write into the new module's folder.
+/// A file to write into the new module's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rendered {
-    /// Its path, relative to the folder.
+pub struct RenderedFile {
+    /// The path relative to the module's directory.
     pub path: String,
-    /// Its content.
+    /// The file's content.
     pub bytes: Vec<u8>,
-    /// Mode 0755 instead of 0644.
+    /// True for mode 0755, false for 0644.
     pub executable: bool,
 }
 
-/// Why no module can be made. Each sentence says what is expected.
+/// The reason why a template cannot be rendered. Each message states what is expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// No template is called that.
-    #[error("there is no template '{name}': there are {known}")]
+    /// No template has this name.
+    #[error("unknown template '{name}': the available templates are {known}")]
     NoTemplate {
-        /// What was asked for.
+        /// The requested name.
         name: String,
         /// The names of all templates.
         known: String,
     },
-    /// A value for a key that the template does not have.
-    #[error("template '{template}' takes no key '{key}': it takes {known}")]
+    /// A value was set for a key that the template does not have.
+    #[error("template '{template}' has no key '{key}': the valid keys are {known}")]
     UnknownKey {
         template: &'static str,
-        /// What was set.
+        /// The key that was set.
         key: String,
-        /// The names of its keys.
+        /// The names of the template's keys.
         known: String,
     },
-    /// Required keys that were not set.
+    /// Required keys were not set.
     #[error("template '{template}' needs {missing}")]
     MissingKeys {
         template: &'static str,
-        /// Each with its meaning and how to set it.
+        /// The missing keys, each with its description and an example.
         missing: String,
     },
-    /// A value that its kind does not accept.
+    /// A value is invalid for its key.
     #[error(
         "{key} = '{value}' is not {expected}: {key} is the {meaning}, for example {key}={example}"
     )]
     BadValue {
         key: String,
-        /// What was set.
+        /// The rejected value.
         value: String,
-        /// What would be accepted.
+        /// A description of the valid values.
         expected: &'static str,
-        /// The key's meaning.
+        /// The key's description.
         meaning: String,
-        /// A value that would be accepted.
+        /// An example of a valid value.
         example: String,
     },
 }
 
-/// What `template.toml` holds.
+/// The content of `template.toml`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Description {
@@ -132,27 +136,28 @@ struct Description {
     service: Option<String>,
     files: Vec<String>,
     shared: Vec<String>,
-    /// Other templates: it gets their files, as `PART-FILE`, and their keys; of two with one name the first.
+    /// Other templates to include. Their files are added as `PART-FILE`, and their keys are merged.
+    /// If two keys have the same name, the first is used.
     #[serde(default)]
     parts: Vec<String>,
     #[serde(default, rename = "key")]
     keys: Vec<Key>,
 }
 
-/// The version of `template.toml` that is read here.
+/// The supported version of `template.toml`.
 const SCHEMA: u32 = 1;
 
-/// All templates, in the order in which they are shown.
+/// Returns all templates, in display order.
 pub fn templates() -> &'static [Template] {
     static TEMPLATES: LazyLock<Vec<Template>> =
-        LazyLock::new(|| SOURCES.iter().map(read).collect());
+        LazyLock::new(|| SOURCES.iter().map(parse_template).collect());
     &TEMPLATES
 }
 
-/// The template of that name.
+/// Returns the template with this name.
 ///
 /// # Errors
-/// `NoTemplate`, with the names there are.
+/// `NoTemplate`, which lists the available names.
 pub fn find(name: &str) -> Result<&'static Template, Error> {
     templates()
         .iter()
@@ -166,19 +171,20 @@ pub fn find(name: &str) -> Result<&'static Template, Error> {
         })
 }
 
-/// The files of a new module: `module.toml` with the values in place, README.md, scripts.
+/// Returns the files of a new module: `module.toml` with the values substituted, README.md and the
+/// scripts.
 ///
 /// # Errors
-/// A key the template does not take, a required one that is not set, a value its kind does not accept.
-pub fn render(template: &Template, values: &Values) -> Result<Vec<Rendered>, Error> {
-    check(template, values)?;
-    let module = fill(template.module, &template.keys, values);
-    let mut files = vec![Rendered {
+/// Fails on an unknown key, a missing required key or an invalid value.
+pub fn render(template: &Template, values: &Values) -> Result<Vec<RenderedFile>, Error> {
+    validate_values(template, values)?;
+    let module = substitute(template.module, &template.keys, values);
+    let mut files = vec![RenderedFile {
         path: "module.toml".to_owned(),
         bytes: module.into_bytes(),
         executable: false,
     }];
-    let file = |path: String, text: &str| Rendered {
+    let file = |path: String, text: &str| RenderedFile {
         executable: is_executable(&path),
         path,
         bytes: text.as_bytes().to_vec(),
@@ -199,12 +205,12 @@ pub fn render(template: &Template, values: &Values) -> Result<Vec<Rendered>, Err
     Ok(files)
 }
 
-/// Files that are run have no dot in their names; libraries and documents have one.
+/// By convention, executables have no dot in their name, whereas libraries and documents do.
 fn is_executable(name: &str) -> bool {
     !name.contains('.')
 }
 
-fn check(template: &Template, values: &Values) -> Result<(), Error> {
+fn validate_values(template: &Template, values: &Values) -> Result<(), Error> {
     for (key, value) in values {
         let Some(known) = template.keys.iter().find(|k| k.name == *key) else {
             let known: Vec<_> = template.keys.iter().map(|k| k.name.as_str()).collect();
@@ -214,7 +220,7 @@ fn check(template: &Template, values: &Values) -> Result<(), Error> {
                 known: known.join(", "),
             });
         };
-        // A default may be empty where no other value may.
+        // The default is always accepted, even if it is empty and the kind forbids empty values.
         if known.default.as_ref() != Some(value) && !known.kind.accepts(value) {
             return Err(Error::BadValue {
                 key: key.clone(),
@@ -233,33 +239,33 @@ fn check(template: &Template, values: &Values) -> Result<(), Error> {
     if missing.is_empty() {
         return Ok(());
     }
-    let say = |key: &&Key| {
+    let describe = |key: &&Key| {
         format!(
             "'{}', the {} (--set {}={})",
             key.name,
             key.meaning,
             key.name,
-            quoted(&key.example)
+            shell_quote(&key.example)
         )
     };
     Err(Error::MissingKeys {
         template: template.name,
-        missing: missing.iter().map(say).collect::<Vec<_>>().join("; "),
+        missing: missing.iter().map(describe).collect::<Vec<_>>().join("; "),
     })
 }
 
-/// As a shell takes it.
-fn quoted(word: &str) -> String {
-    if word.contains([' ', '*', '$', '"', '(']) {
-        format!("'{word}'")
+/// Quotes an example value for the shell if necessary.
+fn shell_quote(text: &str) -> String {
+    if text.contains([' ', '*', '$', '"', '(']) {
+        format!("'{text}'")
     } else {
-        word.to_owned()
+        text.to_owned()
     }
 }
 
-fn read(source: &TemplateFolder) -> Template {
+fn parse_template(source: &TemplateSource) -> Template {
     let description: Description = toml::from_str(source.description)
-        .expect("a test reads every template.toml that is compiled in");
+        .expect("every built-in template.toml is validated by a test");
     debug_assert_eq!(description.schema, SCHEMA);
     debug_assert_eq!(
         description.files.len() + description.shared.len() + 1,
@@ -269,7 +275,7 @@ fn read(source: &TemplateFolder) -> Template {
         .parts
         .iter()
         .filter_map(|name| SOURCES.iter().find(|part| part.name == name))
-        .map(read)
+        .map(parse_template)
         .collect();
     let mut keys: Vec<_> = parts
         .iter()
@@ -292,23 +298,23 @@ fn read(source: &TemplateFolder) -> Template {
     }
 }
 
-// The files of `modules/`, compiled into the binary. A name here is a folder there; what each folder holds stands in
-// its `template.toml` as well, and a test compares.
+// The files under `modules/`, compiled into the binary. Each name here is a directory there. Its
+// `template.toml` also lists the files, and a test checks that both lists match.
 
-/// A file of a module: its name and its text.
+/// The name and content of a template file.
 type TemplateFile = (&'static str, &'static str);
 
-/// One folder as it was when the binary was built.
-struct TemplateFolder {
+/// One template directory, as embedded at build time.
+struct TemplateSource {
     name: &'static str,
     description: &'static str,
     module: &'static str,
     files: &'static [TemplateFile],
 }
 
-macro_rules! folder {
+macro_rules! template_source {
     ($name:literal: $($file:literal)* + $($shared:literal)*) => {
-        TemplateFolder {
+        TemplateSource {
             name: $name,
             description: include_str!(concat!("../../../modules/", $name, "/template.toml")),
             module: include_str!(concat!("../../../modules/", $name, "/module.toml")),
@@ -321,58 +327,59 @@ macro_rules! folder {
     };
 }
 
-/// In the order in which they are shown.
-const SOURCES: &[TemplateFolder] = &[
-    folder!("mirror": "start" "stop" "probe" "check-running" + "lib.sh" "generic.sh" "alike"),
-    folder!("farm": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
-    folder!("service": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
-    folder!("postgresql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
-    folder!("mysql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
-    folder!("mariadb": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
-    folder!("oracle": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
-    folder!("firebird": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
-    folder!("sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
-    folder!("nginx": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
-    folder!("apache": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
-    folder!("docker": "start" "stop" "probe" "check-container" "server.sh" "compose.sh" + "lib.sh" "container.sh" "alike"),
-    folder!("podman": "start" "stop" "probe" "check-container" "server.sh" + "lib.sh" "container.sh" "alike"),
-    folder!("kvm": "start" "stop" "probe" "check-guest" "server.sh" + "lib.sh"),
-    folder!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "alike"),
-    folder!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "alike"),
-    folder!("samba-nfs": "start" "stop" "probe" "server.sh" + "lib.sh" "alike"),
-    folder!("k3s": "start" "stop" "probe" "check-api" "server.sh" + "lib.sh" "alike"),
+/// All templates, in display order.
+const SOURCES: &[TemplateSource] = &[
+    template_source!("mirror": "start" "stop" "probe" "check-running" + "lib.sh" "generic.sh" "alike"),
+    template_source!("farm": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
+    template_source!("service": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
+    template_source!("postgresql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
+    template_source!("mysql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
+    template_source!("mariadb": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
+    template_source!("oracle": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
+    template_source!("firebird": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
+    template_source!("sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
+    template_source!("nginx": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
+    template_source!("apache": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
+    template_source!("docker": "start" "stop" "probe" "check-container" "server.sh" "compose.sh" + "lib.sh" "container.sh" "alike"),
+    template_source!("podman": "start" "stop" "probe" "check-container" "server.sh" + "lib.sh" "container.sh" "alike"),
+    template_source!("kvm": "start" "stop" "probe" "check-guest" "server.sh" + "lib.sh"),
+    template_source!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "alike"),
+    template_source!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "alike"),
+    template_source!("samba-nfs": "start" "stop" "probe" "server.sh" + "lib.sh" "alike"),
+    template_source!("k3s": "start" "stop" "probe" "check-api" "server.sh" + "lib.sh" "alike"),
 ];
 
-// Kinds of values, and what each accepts. What is refused here would be an error in the module that is written.
+// Value kinds and substitution. A value that is rejected here would make the generated module
+// invalid.
 //
-// Values in their places. A place is `{{key}}` or `{{key|default}}`. A line that begins with `{{?key}}` (once or more)
-// is written as a comment, with the key's example, when one of these keys has no value: so a module shows what else
-// it could have.
+// A placeholder is `{{key}}` or `{{key|default}}`. A line may begin with one or more `{{?key}}`
+// conditions. If any of these keys has no value, the line is written as a comment with the key's
+// example, so that the module documents its optional settings.
 
-/// Longest value: a line of a file, not a file.
-const LONGEST: usize = 1000;
+/// The maximum length of a value in bytes.
+const MAX_VALUE_BYTES: usize = 1000;
 
-/// What a key accepts.
+/// The kind of value that a key accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ValueKind {
-    /// A word of letters, digits and `. _ - @ :`.
+    /// A name made of letters, digits and `. _ - @ : /`.
     Name,
-    /// Names, separated by commas; written as a list.
+    /// Comma-separated names, written as a list.
     Names,
-    /// Patterns, separated by commas; written as a list. Anchored, so each begins with a slash.
+    /// Comma-separated patterns, written as a list. They are anchored, so each begins with a slash.
     Patterns,
-    /// An address with the length of its network's prefix.
+    /// An IP address with a prefix length.
     Address,
-    /// An absolute path without `.`, `..` or a slash at its end.
+    /// The absolute path of a directory, without `.`, `..` or a trailing slash.
     Directory,
-    /// The same, of a file.
+    /// The absolute path of a file, with the same restrictions.
     File,
-    /// 1 to 65535.
+    /// A port from 1 to 65535.
     Port,
-    /// A whole number above 0.
+    /// A positive integer.
     Number,
-    /// A time with its unit.
+    /// A duration with a unit.
     Duration,
     /// `http://…` or `https://…`.
     Url,
@@ -380,21 +387,21 @@ pub enum ValueKind {
     YesNo,
     /// `client-ip` or `client-port`.
     Affinity,
-    /// One line of anything.
+    /// Any single line of text.
     Text,
 }
 
 impl ValueKind {
-    /// Whether a value is of this kind.
+    /// Returns true if `value` is valid for this kind.
     pub fn accepts(self, value: &str) -> bool {
-        if value.len() > LONGEST || value.chars().any(char::is_control) {
+        if value.len() > MAX_VALUE_BYTES || value.chars().any(char::is_control) {
             return false;
         }
         match self {
             ValueKind::Name => is_name(value),
-            ValueKind::Names => list(value).all(is_name) && !value.is_empty(),
+            ValueKind::Names => split_list(value).all(is_name) && !value.is_empty(),
             ValueKind::Patterns => {
-                list(value).all(|pattern| pattern.starts_with('/') && pattern.len() > 1)
+                split_list(value).all(|pattern| pattern.starts_with('/') && pattern.len() > 1)
             }
             ValueKind::Address => is_address(value),
             ValueKind::Directory | ValueKind::File => is_path(value),
@@ -412,18 +419,20 @@ impl ValueKind {
         }
     }
 
-    /// What would be accepted, for a sentence.
+    /// Describes the valid values, for error messages.
     pub fn expected(self) -> &'static str {
         match self {
             ValueKind::Name => "a name (letters, digits and . _ - @ : /)",
             ValueKind::Names => "a list of names, separated by commas",
             ValueKind::Patterns => "a list of patterns that begin with /, separated by commas",
-            ValueKind::Address => "an address with the length of its network's prefix",
-            ValueKind::Directory => "an absolute directory (no '.', '..', or / at its end)",
-            ValueKind::File => "an absolute file (no '.', '..', or / at its end)",
+            ValueKind::Address => "an address with a prefix length",
+            ValueKind::Directory => {
+                "an absolute directory path (without '.', '..' or a trailing /)"
+            }
+            ValueKind::File => "an absolute file path (without '.', '..' or a trailing /)",
             ValueKind::Port => "a port (1 to 65535)",
-            ValueKind::Number => "a whole number above 0",
-            ValueKind::Duration => "a time with its unit, such as 90s or 5m",
+            ValueKind::Number => "a whole number greater than 0",
+            ValueKind::Duration => "a duration with a unit, such as 90s or 5m",
             ValueKind::Url => "a URL (http:// or https://)",
             ValueKind::YesNo => "yes or no",
             ValueKind::Affinity => "client-ip or client-port",
@@ -431,33 +440,33 @@ impl ValueKind {
         }
     }
 
-    /// As it is written between the quotes, or the brackets, of a TOML file.
-    fn written(self, value: &str) -> String {
+    /// Formats a value for use between the quotes or brackets of a TOML file.
+    fn to_toml(self, value: &str) -> String {
         match self {
-            ValueKind::Names | ValueKind::Patterns => list(value)
-                .map(|item| format!("\"{}\"", escaped(item)))
+            ValueKind::Names | ValueKind::Patterns => split_list(value)
+                .map(|item| format!("\"{}\"", escape_toml(item)))
                 .collect::<Vec<_>>()
                 .join(", "),
-            _ => escaped(value),
+            _ => escape_toml(value),
         }
     }
 }
 
-fn list(value: &str) -> impl Iterator<Item = &str> {
+fn split_list(value: &str) -> impl Iterator<Item = &str> {
     value
         .split(',')
         .map(str::trim)
         .filter(move |_| !value.is_empty())
 }
 
-fn escaped(value: &str) -> String {
+fn escape_toml(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"")
 }
 
 fn is_name(value: &str) -> bool {
-    let fits =
+    let is_allowed =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ':' | '/');
-    !value.is_empty() && value.chars().all(fits) && !value.starts_with('-')
+    !value.is_empty() && value.chars().all(is_allowed) && !value.starts_with('-')
 }
 
 fn is_address(value: &str) -> bool {
@@ -484,25 +493,26 @@ fn is_path(value: &str) -> bool {
         .all(|part| !matches!(part, "" | "." | ".."))
 }
 
-/// `text` with all places filled. Values have been checked; required ones are there.
-fn fill(text: &str, keys: &[Key], values: &Values) -> String {
+/// Returns `text` with all placeholders substituted. The values have been validated, and all
+/// required ones are present.
+fn substitute(text: &str, keys: &[Key], values: &Values) -> String {
     let mut filled = String::with_capacity(text.len());
     for line in text.lines() {
-        let (conditions, rest) = conditions(line);
+        let (conditions, rest) = split_conditions(line);
         if conditions
             .iter()
-            .any(|name| value(keys, values, name).is_none())
+            .any(|name| effective_value(keys, values, name).is_none())
         {
             filled.push_str("# ");
         }
-        filled.push_str(&fill_line(rest, keys, values));
+        filled.push_str(&substitute_line(rest, keys, values));
         filled.push('\n');
     }
     filled
 }
 
-/// The keys a line depends on, and the line without them.
-fn conditions(mut line: &str) -> (Vec<&str>, &str) {
+/// Splits a line into the keys of its conditions and the remaining text.
+fn split_conditions(mut line: &str) -> (Vec<&str>, &str) {
     let mut names = Vec::new();
     while let Some((name, rest)) = line
         .strip_prefix("{{?")
@@ -514,40 +524,40 @@ fn conditions(mut line: &str) -> (Vec<&str>, &str) {
     (names, line)
 }
 
-fn fill_line(mut line: &str, keys: &[Key], values: &Values) -> String {
+fn substitute_line(mut line: &str, keys: &[Key], values: &Values) -> String {
     let mut filled = String::with_capacity(line.len());
     while let Some((before, rest)) = line.split_once("{{") {
-        let Some((place, after)) = rest.split_once("}}") else {
+        let Some((placeholder, after)) = rest.split_once("}}") else {
             break;
         };
         filled.push_str(before);
-        filled.push_str(&fill_place(place, keys, values));
+        filled.push_str(&substitute_placeholder(placeholder, keys, values));
         line = after;
     }
     filled.push_str(line);
     filled
 }
 
-fn fill_place(place: &str, keys: &[Key], values: &Values) -> String {
-    let (name, default) = place
+fn substitute_placeholder(placeholder: &str, keys: &[Key], values: &Values) -> String {
+    let (name, default) = placeholder
         .split_once('|')
-        .map_or((place, None), |(name, default)| (name, Some(default)));
-    let Some(key) = key_named(keys, name) else {
+        .map_or((placeholder, None), |(name, default)| (name, Some(default)));
+    let Some(key) = find_key(keys, name) else {
         return String::new();
     };
-    let value = value(keys, values, name)
+    let value = effective_value(keys, values, name)
         .or(default)
         .unwrap_or(&key.example);
-    key.kind.written(value)
+    key.kind.to_toml(value)
 }
 
-fn key_named<'a>(keys: &'a [Key], name: &str) -> Option<&'a Key> {
+fn find_key<'a>(keys: &'a [Key], name: &str) -> Option<&'a Key> {
     keys.iter().find(|key| key.name == name)
 }
 
-fn value<'a>(keys: &'a [Key], values: &'a Values, name: &str) -> Option<&'a str> {
+fn effective_value<'a>(keys: &'a [Key], values: &'a Values, name: &str) -> Option<&'a str> {
     let set = values
         .get(name)
-        .or_else(|| key_named(keys, name).and_then(|key| key.default.as_ref()));
+        .or_else(|| find_key(keys, name).and_then(|key| key.default.as_ref()));
     set.map(String::as_str)
 }

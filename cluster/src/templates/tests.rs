@@ -1,9 +1,10 @@
-//! Every template makes a module that can be read, with few values and with all.
+//! Tests that every template produces a valid module, with only the required values and with all
+//! values.
 
-use super::{Error, Rendered, Template, ValueKind, Values, find, render, templates};
+use super::{Error, RenderedFile, Template, ValueKind, Values, find, render, templates};
 use std::path::Path;
 
-fn values(template: &Template, wanted: impl Fn(&super::Key) -> bool) -> Values {
+fn example_values(template: &Template, wanted: impl Fn(&super::Key) -> bool) -> Values {
     template
         .keys
         .iter()
@@ -12,7 +13,7 @@ fn values(template: &Template, wanted: impl Fn(&super::Key) -> bool) -> Values {
         .collect()
 }
 
-fn module(files: &[Rendered]) -> (String, toml::Table) {
+fn parse_module(files: &[RenderedFile]) -> (String, toml::Table) {
     let text = String::from_utf8(files[0].bytes.clone()).unwrap();
     assert_eq!(files[0].path, "module.toml");
     let table = text
@@ -21,7 +22,7 @@ fn module(files: &[Rendered]) -> (String, toml::Table) {
     (text, table)
 }
 
-/// What a module names as its scripts.
+/// Returns the scripts that a module refers to.
 fn scripts(module: &toml::Table) -> Vec<String> {
     let application = module["application"].as_table().unwrap();
     let mut found: Vec<_> = ["start", "stop"]
@@ -46,11 +47,11 @@ fn scripts(module: &toml::Table) -> Vec<String> {
     found
 }
 
-fn must_be_a_module(template: &Template, files: &[Rendered]) {
-    let (text, module) = module(files);
+fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
+    let (text, module) = parse_module(files);
     assert!(
         !text.contains("{{") && !text.contains("}}"),
-        "{}: a place is left\n{text}",
+        "{}: a placeholder was not substituted\n{text}",
         template.name
     );
     assert_eq!(module["kind"].as_str(), Some(template.kind.as_str()));
@@ -58,7 +59,7 @@ fn must_be_a_module(template: &Template, files: &[Rendered]) {
     for script in scripts(&module) {
         let file = files.iter().find(|file| file.path == script);
         let file =
-            file.unwrap_or_else(|| panic!("{}: {script} is named and not there", template.name));
+            file.unwrap_or_else(|| panic!("{}: {script} is referenced but missing", template.name));
         assert!(
             file.executable && file.bytes.starts_with(b"#!/bin/sh\n"),
             "{}: {script}",
@@ -84,7 +85,7 @@ fn must_be_a_module(template: &Template, files: &[Rendered]) {
     for key in module.keys() {
         assert!(
             known.contains(&key.as_str()),
-            "{}: {key} is no key of a module",
+            "{}: {key} is not a module key",
             template.name
         );
     }
@@ -109,23 +110,24 @@ fn must_be_a_module(template: &Template, files: &[Rendered]) {
 }
 
 #[test]
-fn every_template_makes_a_module_with_few_values_and_with_all() {
+fn every_template_renders_with_required_and_all_values() {
     for template in templates() {
-        must_be_a_module(
+        assert_valid_module(
             template,
-            &render(template, &values(template, |key| key.required)).unwrap(),
+            &render(template, &example_values(template, |key| key.required)).unwrap(),
         );
-        must_be_a_module(
+        assert_valid_module(
             template,
-            &render(template, &values(template, |_| true)).unwrap(),
+            &render(template, &example_values(template, |_| true)).unwrap(),
         );
-        // Each optional value by itself: a line that stands in another's table would be found here.
-        for alone in template.keys.iter().filter(|key| !key.required) {
-            must_be_a_module(
+        // Set each optional value on its own, to detect a line that would end up in another value's
+        // table.
+        for optional in template.keys.iter().filter(|key| !key.required) {
+            assert_valid_module(
                 template,
                 &render(
                     template,
-                    &values(template, |key| key.required || key.name == alone.name),
+                    &example_values(template, |key| key.required || key.name == optional.name),
                 )
                 .unwrap(),
             );
@@ -134,12 +136,13 @@ fn every_template_makes_a_module_with_few_values_and_with_all() {
 }
 
 #[test]
-fn every_value_arrives() {
+fn every_value_appears_in_the_rendered_module() {
     for template in templates() {
-        let (text, _) = module(&render(template, &values(template, |_| true)).unwrap());
+        let (text, _) =
+            parse_module(&render(template, &example_values(template, |_| true)).unwrap());
         for key in &template.keys {
             assert!(
-                text.contains(&key.kind.written(&key.example)),
+                text.contains(&key.kind.to_toml(&key.example)),
                 "{}: {} = {}\n{text}",
                 template.name,
                 key.name,
@@ -147,7 +150,7 @@ fn every_value_arrives() {
             );
             assert!(
                 template.module.contains(&format!("{{{{{}", key.name)),
-                "{}: {} has no place",
+                "{}: {} has no placeholder",
                 template.name,
                 key.name
             );
@@ -166,21 +169,21 @@ fn descriptions_and_modules_agree() {
             .chain(&description.shared)
             .map(String::as_str)
             .collect();
-        let there: Vec<_> = source
+        let embedded: Vec<_> = source
             .files
             .iter()
             .map(|(name, _)| *name)
             .filter(|name| *name != "README.md")
             .collect();
         assert_eq!(
-            named, there,
-            "{}: files of template.toml and of the listing",
+            named, embedded,
+            "{}: template.toml and SOURCES list different files",
             template.name
         );
         assert_eq!(
             template.proven,
             !template.proven_on.is_empty(),
-            "{}: proven on what?",
+            "{}: proven and proven_on disagree",
             template.name
         );
         for key in &template.keys {
@@ -204,20 +207,22 @@ fn descriptions_and_modules_agree() {
                 key.name
             );
         }
-        for place in places(source.module) {
-            let (name, default) = place
+        for placeholder in placeholders(source.module) {
+            let (name, default) = placeholder
                 .split_once('|')
-                .map_or((place, None), |(name, default)| (name, Some(default)));
+                .map_or((placeholder, None), |(name, default)| (name, Some(default)));
             let key = template
                 .keys
                 .iter()
                 .find(|key| key.name == name.trim_start_matches('?'));
-            let key = key.unwrap_or_else(|| panic!("{}: nobody describes {name}", template.name));
+            let key = key.unwrap_or_else(|| {
+                panic!("{}: template.toml does not describe {name}", template.name)
+            });
             if !name.starts_with('?') {
                 assert_eq!(
                     default,
                     key.default.as_deref(),
-                    "{}: two defaults of {name}",
+                    "{}: conflicting defaults for {name}",
                     template.name
                 );
             }
@@ -226,9 +231,9 @@ fn descriptions_and_modules_agree() {
 }
 
 #[test]
-fn the_scripts_of_parts_get_their_variables() {
+fn included_templates_keep_their_variables() {
     let variables = |template| {
-        module(&render(template, &values(template, |_| true)).unwrap()).1["variables"]
+        parse_module(&render(template, &example_values(template, |_| true)).unwrap()).1["variables"]
             .as_table()
             .unwrap()
             .clone()
@@ -244,15 +249,15 @@ fn the_scripts_of_parts_get_their_variables() {
     }
 }
 
-fn places(text: &str) -> Vec<&str> {
+fn placeholders(text: &str) -> Vec<&str> {
     text.split("{{")
         .skip(1)
-        .map(|rest| rest.split_once("}}").expect("a place ends").0)
+        .map(|rest| rest.split_once("}}").expect("unterminated placeholder").0)
         .collect()
 }
 
 #[test]
-fn every_folder_is_compiled_in() {
+fn every_template_directory_is_compiled_in() {
     let modules = Path::new(env!("CARGO_MANIFEST_DIR")).join("../modules");
     for entry in std::fs::read_dir(modules)
         .unwrap()
@@ -262,7 +267,7 @@ fn every_folder_is_compiled_in() {
         let name = entry.file_name().into_string().unwrap();
         assert!(
             name == "shared" || find(&name).is_ok(),
-            "modules/{name} is in no listing"
+            "modules/{name} is missing from SOURCES"
         );
         if name == "shared" {
             continue;
@@ -276,7 +281,7 @@ fn every_folder_is_compiled_in() {
             let known = source.files.iter().any(|(known, _)| *known == file);
             assert!(
                 known || file == "module.toml" || file == "template.toml",
-                "modules/{name}/{file} is in no listing"
+                "modules/{name}/{file} is missing from SOURCES"
             );
         }
     }
@@ -285,7 +290,7 @@ fn every_folder_is_compiled_in() {
 #[test]
 fn scripts_are_executable_and_libraries_are_not() {
     for template in templates() {
-        for file in render(template, &values(template, |key| key.required)).unwrap() {
+        for file in render(template, &example_values(template, |key| key.required)).unwrap() {
             assert_eq!(
                 file.executable,
                 file.bytes.starts_with(b"#!"),
@@ -299,8 +304,8 @@ fn scripts_are_executable_and_libraries_are_not() {
 }
 
 #[test]
-fn errors_say_what_is_expected() {
-    let say = |name: &str, set: &[(&str, &str)]| {
+fn errors_describe_the_expected_input() {
+    let error_for = |name: &str, set: &[(&str, &str)]| {
         let set = set
             .iter()
             .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
@@ -310,21 +315,21 @@ fn errors_say_what_is_expected() {
             .unwrap_err()
             .to_string()
     };
-    assert!(say("postgres", &[]).contains(
-        "there is no template 'postgres': there are mirror, farm, service, postgresql, "
+    assert!(error_for("postgres", &[]).contains(
+        "unknown template 'postgres': the available templates are mirror, farm, service, postgresql, "
     ));
     assert!(
-        say("postgresql", &[("adress", "10.0.0.1/24")])
-            .contains("takes no key 'adress': it takes nodes, ")
+        error_for("postgresql", &[("adress", "10.0.0.1/24")])
+            .contains("has no key 'adress': the valid keys are nodes, ")
     );
-    let missing = say("kvm", &[("directory", "/srv/vm")]);
+    let missing = error_for("kvm", &[("directory", "/srv/vm")]);
     assert_eq!(
         missing,
         "template 'kvm' needs 'guest', the name of the guest (--set guest=winsrv)"
     );
-    let bad = say("postgresql", &[("address", "10.0.0.1")]);
+    let bad = error_for("postgresql", &[("address", "10.0.0.1")]);
     assert!(
-        bad.contains("is not an address with the length of its network's prefix"),
+        bad.contains("is not an address with a prefix length"),
         "{bad}"
     );
     assert!(bad.contains("for example address=10.0.0.100/24"), "{bad}");
@@ -392,9 +397,9 @@ fn values_are_checked() {
 }
 
 #[test]
-fn quotes_and_backslashes_survive() {
+fn quotes_and_backslashes_are_escaped() {
     let set = Values::from([("check_query".to_owned(), r#"SELECT "a" || '\x'"#.to_owned())]);
-    let (_, module) = module(&render(find("postgresql").unwrap(), &set).unwrap());
+    let (_, module) = parse_module(&render(find("postgresql").unwrap(), &set).unwrap());
     assert_eq!(
         module["variables"]["CHECK_QUERY"].as_str(),
         Some(r#"SELECT "a" || '\x'"#)
@@ -402,8 +407,9 @@ fn quotes_and_backslashes_survive() {
 }
 
 #[test]
-fn what_is_not_set_is_shown_as_a_comment() {
-    let (text, module) = module(&render(find("postgresql").unwrap(), &Values::new()).unwrap());
+fn unset_options_are_rendered_as_comments() {
+    let (text, module) =
+        parse_module(&render(find("postgresql").unwrap(), &Values::new()).unwrap());
     assert!(module.get("virtual_ip").is_none());
     assert!(
         text.contains("# [[virtual_ip]]\n# name = \"service\"\n# address = \"10.0.0.100/24\"\n"),
@@ -411,9 +417,10 @@ fn what_is_not_set_is_shown_as_a_comment() {
     );
 }
 
-/// What `module create` writes must be taken by the daemon: an empty list of mistakes, with few values and with all that fit together.
+/// The daemon must load the output of `module create` without errors, both with the required values
+/// and with a compatible set of optional ones.
 #[test]
-fn the_configuration_takes_what_a_template_makes() {
+fn rendered_modules_load_without_errors() {
     let tmp = tempfile::tempdir().unwrap();
     let node = |number: u32| {
         format!("[[node]]\nname = \"node{number}\"\naddresses = [\"10.0.0.{number}\"]\n")
@@ -435,25 +442,25 @@ fn the_configuration_takes_what_a_template_makes() {
                 "tablespace_directory",
             ],
         ] {
-            let set = values(template, |key| {
+            let set = example_values(template, |key| {
                 key.required || wanted.contains(&key.name.as_str())
             });
-            let folder = tmp.path().join("modules").join(template.name);
-            std::fs::create_dir_all(&folder).unwrap();
+            let dir = tmp.path().join("modules").join(template.name);
+            std::fs::create_dir_all(&dir).unwrap();
             for file in render(template, &set).unwrap() {
-                let path = folder.join(&file.path);
+                let path = dir.join(&file.path);
                 std::fs::write(&path, &file.bytes).unwrap();
                 let mode = if file.executable { 0o755 } else { 0o644 };
                 std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(mode))
                     .unwrap();
             }
             let loaded = crate::config::load_module(tmp.path(), template.name, &cluster);
-            let mistakes = loaded.err().unwrap_or_default();
+            let problems = loaded.err().unwrap_or_default();
             assert!(
-                mistakes.is_empty(),
+                problems.is_empty(),
                 "{}: {}",
                 template.name,
-                mistakes
+                problems
                     .iter()
                     .map(ToString::to_string)
                     .collect::<Vec<_>>()

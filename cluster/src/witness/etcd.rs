@@ -1,13 +1,17 @@
-//! An etcd in the place of a witness of our own. It only stores. What a request means is decided in the node that asks, by the same
-//! [`Witness`], and written by compare-and-swap.
+//! Uses etcd in place of a dedicated witness. etcd only stores the records: the requesting node
+//! evaluates each request with the same [`Witness`] logic and writes the result with
+//! compare-and-swap.
 //!
 //! ```text
-//! understudy/CLUSTER/memory    which memory this is, and its count
-//! understudy/CLUSTER/SET       the record of a replicated set, and the memory that it belongs to
+//! understudy/CLUSTER/memory    the store's incarnation and its counter
+//! understudy/CLUSTER/SET       the record of a replicated set, and the incarnation it belongs to
 //! ```
-//! An etcd that was put back from a snapshot has the ids, revisions and terms of the one it was taken from, and would grant again what it
-//! has granted since. So the nodes raise the count now and then, and each notes on its own disk how far it has seen it. Whoever knows of a
-//! higher count than the etcd begins a new memory there, in which nothing is granted before a pair in sync has registered.
+//!
+//! An etcd restored from a snapshot has the same IDs, revisions and terms as the original, and
+//! would repeat grants that were made since. To detect this, the nodes periodically increment a
+//! counter, and each records the highest value it has seen on its own disk. A node that knows a
+//! higher value than etcd holds begins a new incarnation, in which nothing is granted until an
+//! in-sync pair has registered.
 
 use crate::config;
 use crate::net::CallError;
@@ -31,43 +35,45 @@ use ureq::Agent;
 use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
 use uuid::Uuid;
 
-/// Raised when what is stored would be misread by an older program.
+/// The format version. Increment it when an older program would misread the stored data.
 const SCHEMA: u32 = 1;
-/// The key of the [`Memory`], beside those of the sets.
-const MEMORY: &str = "memory";
-/// In the state directory: how far this node has seen the count.
-const REMEMBERED: &str = "etcd-count";
-/// Between two steps of the count. A snapshot that was taken two of them before a node was lost is known as old.
-const STEP: Duration = Duration::from_secs(30);
-/// One step may take so long, and the next one comes so soon when it failed.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Keys that are read at once; etcd takes 128.
-const KEYS: usize = 100;
+/// The key of the [`StoreMetadata`], next to the keys of the sets.
+const METADATA_KEY: &str = "memory";
+/// The file in the state directory that holds the highest counter value this node has seen.
+const COUNTER_FILE: &str = "etcd-count";
+/// The interval between increments of the counter. A snapshot taken at least two intervals before a
+/// node was lost is recognised as outdated.
+const COUNTER_INTERVAL: Duration = Duration::from_secs(30);
+/// The timeout for one increment, and the delay before a failed one is retried.
+const COUNTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of keys read in one transaction. etcd allows 128.
+const KEYS_PER_TXN: usize = 100;
 
-/// Where it is, and for whom.
+/// The connection settings for etcd, and the cluster whose records it holds.
 #[derive(Clone, Debug)]
 pub struct EtcdSettings {
     etcd: config::Etcd,
     cluster: String,
-    remembered: PathBuf,
+    counter_path: PathBuf,
 }
 
 impl EtcdSettings {
-    /// For the cluster of that name. `state`: the node's directory that survives reboots.
+    /// Creates the settings for the named cluster. `state` is the node's persistent state
+    /// directory.
     pub fn new(etcd: config::Etcd, cluster: &str, state: &Path) -> EtcdSettings {
         EtcdSettings {
             etcd,
             cluster: cluster.to_owned(),
-            remembered: state.join(REMEMBERED),
+            counter_path: state.join(COUNTER_FILE),
         }
     }
 }
 
-/// What all records belong to.
+/// Identifies the incarnation of the store to which all valid records belong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Memory {
+struct StoreMetadata {
     schema: u32,
-    /// The id of the etcd: what was copied into another one counts for nothing there.
+    /// The etcd cluster ID. Data that was copied into another etcd cluster is not valid there.
     etcd: String,
     incarnation: Uuid,
     count: u64,
@@ -79,10 +85,10 @@ struct EtcdEntry {
     record: Record,
 }
 
-/// A key as it was read.
+/// A key and its value as read from etcd.
 struct EtcdValue {
     key: String,
-    /// `0` where there is none.
+    /// The modification revision, or `0` if the key does not exist.
     revision: String,
     value: Option<String>,
 }
@@ -96,94 +102,102 @@ impl EtcdValue {
             .decode(value)
             .ok()
             .and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        // Not written over: it may be of a later version, or not ours.
-        let strange = || {
+        // An unreadable value is not overwritten, because it may belong to a later version or to
+        // another program.
+        let unknown_format = || {
             CallError::Malformed(format!(
-                "the key {} is of another version: upgrade, or remove it",
+                "the key {} has an unknown format: upgrade this program, or remove the key",
                 self.key
             ))
         };
-        decoded.ok_or_else(strange).map(Some)
+        decoded.ok_or_else(unknown_format).map(Some)
     }
 }
 
-/// The store. Many threads may share it.
+/// A witness store in etcd. It can be shared between threads.
 pub struct EtcdStore {
     gateway: Gateway,
     cluster: String,
-    remembered: PathBuf,
+    counter_path: PathBuf,
 }
 
 impl EtcdStore {
-    /// Nothing is read or connected before the first question.
+    /// Creates the store. No file is read and no connection is made before the first request.
     pub fn new(settings: EtcdSettings) -> EtcdStore {
         let EtcdSettings {
             etcd,
             cluster,
-            remembered,
+            counter_path,
         } = settings;
         EtcdStore {
             gateway: Gateway::new(etcd),
             cluster,
-            remembered,
+            counter_path,
         }
     }
 
-    /// Decides on what is stored, and answers when that is. The same request may come twice.
-    pub fn ask(
+    /// Evaluates `request` against the stored record, and returns the reply once any change has
+    /// been stored. Requests are idempotent.
+    pub fn handle_request(
         &self,
         module: Uuid,
         request: &WitnessRequest,
         timeout: Duration,
     ) -> Result<Reply, CallError> {
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         let sets = if let WitnessRequest::QueryMany { sets } = request {
             sets.as_slice()
         } else {
             std::slice::from_ref(&module)
         };
         loop {
-            let (memory, stored) = self.look(sets, until)?;
-            let mut known = BTreeMap::new();
+            let (metadata, stored) = self.read_valid_state(sets, deadline)?;
+            let mut records = BTreeMap::new();
             for (set, stored) in sets.iter().zip(&stored[1..]) {
                 let entry: Option<EtcdEntry> = stored.decode()?;
-                known.extend(
+                records.extend(
                     entry
-                        .filter(|entry| entry.incarnation == memory.incarnation)
+                        .filter(|entry| entry.incarnation == metadata.incarnation)
                         .map(|entry| (*set, entry.record)),
                 );
             }
-            let mut witness = Witness::stored(memory.incarnation, known);
+            let mut witness = Witness::from_records(metadata.incarnation, records);
             let (reply, changed) = witness.handle(module, request);
             let record = witness.record(module).filter(|_| changed);
             let Some(record) = record else {
                 return Ok(reply);
             };
             let entry = EtcdEntry {
-                incarnation: memory.incarnation,
+                incarnation: metadata.incarnation,
                 record: record.clone(),
             };
-            if self.swap(&stored, &stored[1], &entry, until)? {
+            if self.compare_and_swap(&stored, &stored[1], &entry, deadline)? {
                 return Ok(reply);
             }
-            // Somebody was faster, or our own question arrived although its answer did not.
+            // Retry: another node wrote first, or our own write succeeded but its response was
+            // lost.
         }
     }
 
-    /// Raises the count every now and then and notes it, for as long as this is in use.
-    pub fn remember(self: &Arc<EtcdStore>) -> io::Result<()> {
+    /// Starts a thread that periodically increments the counter and records it locally, until the
+    /// store is dropped.
+    pub fn spawn_counter_thread(self: &Arc<EtcdStore>) -> io::Result<()> {
         let etcd = Arc::downgrade(self);
         let run = move || {
-            let (mut count, mut told) = (None, None);
+            let (mut count, mut last_error) = (None, None);
             while let Some(etcd) = etcd.upgrade() {
-                let step = etcd.step(count);
-                let pause = if step.is_ok() { STEP } else { PATIENCE };
-                match step {
-                    Ok(now) => (count, told) = (Some(now), None),
-                    Err(why) if told.as_ref() == Some(&why) => {}
-                    Err(why) => {
-                        tracing::warn!(%why, "etcd cannot be used as the quorum for now");
-                        told = Some(why);
+                let result = etcd.advance_counter(count);
+                let pause = if result.is_ok() {
+                    COUNTER_INTERVAL
+                } else {
+                    COUNTER_TIMEOUT
+                };
+                match result {
+                    Ok(value) => (count, last_error) = (Some(value), None),
+                    Err(err) if last_error.as_ref() == Some(&err) => {}
+                    Err(err) => {
+                        tracing::warn!(%err, "etcd is currently unavailable as the quorum");
+                        last_error = Some(err);
                     }
                 }
                 drop(etcd);
@@ -196,62 +210,71 @@ impl EtcdStore {
             .map(drop)
     }
 
-    /// Raises the count, unless somebody has since it was `before`; what it is now, which this node's disk knows.
-    fn step(&self, before: Option<u64>) -> Result<u64, CallError> {
-        let until = Instant::now() + PATIENCE;
-        let (mut memory, stored) = self.look(&[], until)?;
-        if before.is_none_or(|before| before == memory.count) {
-            let next = Memory {
-                count: memory.count.saturating_add(1),
-                ..memory.clone()
+    /// Increments the counter, unless another node has changed it from `previous`. Records the
+    /// current value on this node's disk and returns it.
+    fn advance_counter(&self, previous: Option<u64>) -> Result<u64, CallError> {
+        let deadline = Instant::now() + COUNTER_TIMEOUT;
+        let (mut metadata, stored) = self.read_valid_state(&[], deadline)?;
+        if previous.is_none_or(|previous| previous == metadata.count) {
+            let next = StoreMetadata {
+                count: metadata.count.saturating_add(1),
+                ..metadata.clone()
             };
-            if self.swap(&stored, &stored[0], &next, until)? {
-                memory = next;
+            if self.compare_and_swap(&stored, &stored[0], &next, deadline)? {
+                metadata = next;
             }
         }
-        let path = &self.remembered;
-        crate::durable::replace(path, format!("{}\n", memory.count).as_bytes()).map_err(|why| {
-            CallError::Unreachable(format!("{} cannot be written: {why}", path.display()))
-        })?;
-        Ok(memory.count)
+        let path = &self.counter_path;
+        crate::durable::replace(path, format!("{}\n", metadata.count).as_bytes()).map_err(
+            |err| CallError::Unreachable(format!("failed to write {}: {err}", path.display())),
+        )?;
+        Ok(metadata.count)
     }
 
-    fn remembered(&self) -> u64 {
-        fs::read_to_string(&self.remembered)
+    fn read_local_counter(&self) -> u64 {
+        fs::read_to_string(&self.counter_path)
             .ok()
             .and_then(|text| text.trim().parse().ok())
             .unwrap_or(0)
     }
 
-    /// The memory, which is one that counts, and what is stored: it, then the sets.
-    fn look(&self, sets: &[Uuid], until: Instant) -> Result<(Memory, Vec<EtcdValue>), CallError> {
+    /// Returns valid store metadata, beginning a new incarnation if necessary, and the values read:
+    /// first that of the metadata, then those of `sets`.
+    fn read_valid_state(
+        &self,
+        sets: &[Uuid],
+        deadline: Instant,
+    ) -> Result<(StoreMetadata, Vec<EtcdValue>), CallError> {
         loop {
-            // Before the question: what is noted meanwhile may be later than the answer.
-            let remembered = self.remembered();
-            let (etcd, stored) = self.read(sets, until)?;
-            let found: Option<Memory> = stored[0].decode()?;
-            let count = found.as_ref().map_or(0, |memory| memory.count);
+            // Read the local value first: one recorded during the request could be newer than the
+            // response.
+            let local_counter = self.read_local_counter();
+            let (etcd, stored) = self.read(sets, deadline)?;
+            let found: Option<StoreMetadata> = stored[0].decode()?;
+            let count = found.as_ref().map_or(0, |metadata| metadata.count);
             match found {
-                Some(memory) if memory.schema != SCHEMA => {
+                Some(metadata) if metadata.schema != SCHEMA => {
                     return Err(CallError::Malformed(format!(
-                        "{} has schema {}: upgrade",
-                        stored[0].key, memory.schema
+                        "{} has unsupported schema {}: upgrade this program",
+                        stored[0].key, metadata.schema
                     )));
                 }
-                Some(memory) if memory.etcd == etcd && count >= remembered => {
-                    return Ok((memory, stored));
+                Some(metadata) if metadata.etcd == etcd && count >= local_counter => {
+                    return Ok((metadata, stored));
                 }
                 found => {
-                    let count = count.max(remembered).saturating_add(1);
-                    let fresh = Memory {
+                    let count = count.max(local_counter).saturating_add(1);
+                    let fresh = StoreMetadata {
                         schema: SCHEMA,
                         etcd,
                         incarnation: Uuid::new_v4(),
                         count,
                     };
-                    if self.swap(&stored[..1], &stored[0], &fresh, until)? && found.is_some() {
+                    if self.compare_and_swap(&stored[..1], &stored[0], &fresh, deadline)?
+                        && found.is_some()
+                    {
                         tracing::warn!(
-                            "etcd was put back to an older state: what it holds counts no more, and pairs in sync register anew"
+                            "etcd was restored to an older state: its records are no longer valid, and in-sync pairs will register again"
                         );
                     }
                 }
@@ -259,25 +282,32 @@ impl EtcdStore {
         }
     }
 
-    /// The id of the etcd, and what it holds now: a majority has confirmed that.
-    fn read(&self, sets: &[Uuid], until: Instant) -> Result<(String, Vec<EtcdValue>), CallError> {
+    /// Returns the etcd cluster ID and the current values. The read is linearizable: a majority has
+    /// confirmed it.
+    fn read(
+        &self,
+        sets: &[Uuid],
+        deadline: Instant,
+    ) -> Result<(String, Vec<EtcdValue>), CallError> {
         let key = |name: &str| format!("understudy/{}/{name}", self.cluster);
-        let keys: Vec<String> = std::iter::once(key(MEMORY))
+        let keys: Vec<String> = std::iter::once(key(METADATA_KEY))
             .chain(sets.iter().map(|set| key(&set.to_string())))
             .collect();
         let (mut etcd, mut stored) = (String::new(), Vec::new());
-        for keys in keys.chunks(KEYS) {
+        for keys in keys.chunks(KEYS_PER_TXN) {
             let ranges = keys
                 .iter()
                 .map(|key| json!({ "request_range": { "key": BASE64_STANDARD.encode(key) } }));
-            let answer = self
+            let response = self
                 .gateway
-                .transact(&json!({ "success": ranges.collect::<Vec<_>>() }), until)?;
-            if answer.responses.len() != keys.len() {
-                return Err(CallError::Malformed("etcd left keys out".into()));
+                .transact(&json!({ "success": ranges.collect::<Vec<_>>() }), deadline)?;
+            if response.responses.len() != keys.len() {
+                return Err(CallError::Malformed(
+                    "the response from etcd is missing keys".into(),
+                ));
             }
-            etcd = answer.header.cluster_id;
-            stored.extend(keys.iter().zip(answer.responses).map(|(key, found)| {
+            etcd = response.header.cluster_id;
+            stored.extend(keys.iter().zip(response.responses).map(|(key, found)| {
                 match found.response_range.kvs.into_iter().next() {
                     Some(pair) => EtcdValue {
                         key: key.clone(),
@@ -295,130 +325,142 @@ impl EtcdStore {
         Ok((etcd, stored))
     }
 
-    /// Writes one key if all are as they were read. False: they are not.
-    fn swap(
+    /// Writes `value` to `target` if none of the keys in `read` has changed since it was read.
+    /// Returns false if one has.
+    fn compare_and_swap(
         &self,
         read: &[EtcdValue],
-        place: &EtcdValue,
+        target: &EtcdValue,
         value: &impl Serialize,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<bool, CallError> {
-        let same = |stored: &EtcdValue| json!({ "key": BASE64_STANDARD.encode(&stored.key), "target": "MOD", "mod_revision": stored.revision });
-        let value = serde_json::to_vec(value).expect("plain data becomes JSON");
-        let put = json!({ "request_put": { "key": BASE64_STANDARD.encode(&place.key), "value": BASE64_STANDARD.encode(value) } });
-        let answer = self.gateway.transact(
-            &json!({ "compare": read.iter().map(same).collect::<Vec<_>>(), "success": [put] }),
-            until,
+        let unchanged = |stored: &EtcdValue| json!({ "key": BASE64_STANDARD.encode(&stored.key), "target": "MOD", "mod_revision": stored.revision });
+        let value = serde_json::to_vec(value).expect("serializing plain data to JSON cannot fail");
+        let put = json!({ "request_put": { "key": BASE64_STANDARD.encode(&target.key), "value": BASE64_STANDARD.encode(value) } });
+        let response = self.gateway.transact(
+            &json!({ "compare": read.iter().map(unchanged).collect::<Vec<_>>(), "success": [put] }),
+            deadline,
         )?;
-        Ok(answer.succeeded)
+        Ok(response.succeeded)
     }
 }
 
-// The way to etcd: its gateway for JSON, so that no other protocol is needed. Several members, TLS, and a user where there is one.
+// The etcd client. It uses etcd's JSON gateway, so that no gRPC is needed, and supports several
+// members, TLS and optional user authentication.
 
-/// Most bytes of an answer, and of a file with certificates.
-const BYTES: u64 = 1 << 20;
-/// Most characters that are shown of what etcd says.
-const SHOWN: usize = 200;
+/// The maximum size of a response or a certificate file, in bytes.
+const MAX_BODY_BYTES: u64 = 1 << 20;
+/// The maximum number of characters of an etcd error that are shown.
+const MAX_ERROR_CHARS: usize = 200;
 
-/// Many threads may share it.
+/// A client for etcd's JSON gateway. It can be shared between threads.
 pub struct Gateway {
     config: config::Etcd,
-    /// Made anew when it was refused, so that renewed files count.
+    /// Recreated after etcd rejects a request, so that renewed credential files take effect.
     session: Mutex<Option<Arc<EtcdSession>>>,
-    /// The member that is asked first: one that has answered.
-    member: AtomicUsize,
+    /// The index of the member to try first, normally the last one that responded.
+    preferred_member: AtomicUsize,
 }
 
-/// Connections, and the token of who has logged in.
+/// A connection pool and, if a user is configured, its authentication token.
 struct EtcdSession {
     agent: Agent,
     token: Option<String>,
 }
 
 impl Gateway {
-    /// Nothing is read or connected before the first question.
+    /// Creates the client. No file is read and no connection is made before the first request.
     pub fn new(config: config::Etcd) -> Gateway {
         Gateway {
             config,
             session: Mutex::default(),
-            member: AtomicUsize::new(0),
+            preferred_member: AtomicUsize::new(0),
         }
     }
 
-    /// A transaction, by the first member that answers. Each gets its share of the time that is left.
-    pub fn transact(&self, transaction: &Value, until: Instant) -> Result<TxnResponse, CallError> {
+    /// Runs a transaction on the first member that responds. Each member gets an equal share of the
+    /// remaining time.
+    pub fn transact(
+        &self,
+        transaction: &Value,
+        deadline: Instant,
+    ) -> Result<TxnResponse, CallError> {
         let members = &self.config.endpoints;
-        let mut failed = CallError::Timeout;
-        // A single one is asked twice: the token may have been too old.
-        for tries in (1..=members.len().max(2) as u32).rev() {
-            let share = until.saturating_duration_since(Instant::now()) / tries;
+        let mut last_error = CallError::Timeout;
+        // A single member is tried twice, because the token may have expired.
+        for attempts_left in (1..=members.len().max(2) as u32).rev() {
+            let share = deadline.saturating_duration_since(Instant::now()) / attempts_left;
             if share.is_zero() {
                 break;
             }
-            let at = self.member.load(Ordering::Relaxed);
-            match self.call_one(
-                members[at % members.len()],
+            let index = self.preferred_member.load(Ordering::Relaxed);
+            match self.transact_on(
+                members[index % members.len()],
                 transaction,
                 Instant::now() + share,
             ) {
-                Ok(answer) => return Ok(answer),
-                Err(why) => failed = why,
+                Ok(response) => return Ok(response),
+                Err(err) => last_error = err,
             }
-            if !matches!(failed, CallError::Timeout | CallError::Unreachable(_)) {
+            if !matches!(last_error, CallError::Timeout | CallError::Unreachable(_)) {
                 *self.session.lock() = None;
             }
-            // Unless another thread has gone on already.
-            let _ = self.member.compare_exchange(
-                at,
-                (at + 1) % members.len(),
+            // Advance to the next member, unless another thread has already done so.
+            let _ = self.preferred_member.compare_exchange(
+                index,
+                (index + 1) % members.len(),
                 Ordering::Relaxed,
                 Ordering::Relaxed,
             );
         }
-        Err(failed)
+        Err(last_error)
     }
 
-    fn call_one(
+    fn transact_on(
         &self,
-        member: SocketAddr,
+        address: SocketAddr,
         transaction: &Value,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<TxnResponse, CallError> {
-        let known = self.session.lock().clone();
-        let session = match known {
+        let cached = self.session.lock().clone();
+        let session = match cached {
             Some(session) => session,
             None => {
-                let session = Arc::new(self.log_in(member, until)?);
+                let session = Arc::new(self.log_in(address, deadline)?);
                 *self.session.lock() = Some(session.clone());
                 session
             }
         };
-        self.post(&session, member, "kv/txn", transaction, until)
+        self.post(&session, address, "kv/txn", transaction, deadline)
     }
 
-    /// Reads the files, and logs in where there is a user.
-    fn log_in(&self, member: SocketAddr, until: Instant) -> Result<EtcdSession, CallError> {
+    /// Reads the credential files, and authenticates if a user is configured.
+    fn log_in(&self, address: SocketAddr, deadline: Instant) -> Result<EtcdSession, CallError> {
         let mut session = EtcdSession {
-            agent: self.agent().map_err(CallError::Unreachable)?,
+            agent: self.build_agent().map_err(CallError::Unreachable)?,
             token: None,
         };
         if let Some((user, file)) = &self.config.login {
-            let password = secret(file).and_then(|bytes| {
-                String::from_utf8(bytes).map_err(|why| format!("{}: {why}", file.display()))
+            let password = read_secret(file).and_then(|bytes| {
+                String::from_utf8(bytes).map_err(|err| format!("{}: {err}", file.display()))
             });
             let password = password.map_err(CallError::Unreachable)?;
-            let words =
+            let credentials =
                 json!({ "name": user, "password": password.trim_end_matches(['\r', '\n']) });
-            let login: AuthResponse =
-                self.post(&session, member, "auth/authenticate", &words, until)?;
+            let login: AuthResponse = self.post(
+                &session,
+                address,
+                "auth/authenticate",
+                &credentials,
+                deadline,
+            )?;
             session.token = Some(login.token);
         }
         Ok(session)
     }
 
-    fn agent(&self) -> Result<Agent, String> {
-        // Whatever the environment says of proxies: none may stand between a node and its quorum.
+    fn build_agent(&self) -> Result<Agent, String> {
+        // Ignore proxy settings in the environment: a node must reach its quorum directly.
         let agent = Agent::config_builder()
             .proxy(None)
             .max_redirects(0)
@@ -432,15 +474,15 @@ impl Gateway {
                 .identity
                 .as_ref()
                 .map(|(certificate, key)| -> Result<ClientCert, String> {
-                    let private = PrivateKey::from_pem(&secret(key)?)
-                        .map_err(|why| format!("{}: {why}", key.display()))?;
+                    let private = PrivateKey::from_pem(&read_secret(key)?)
+                        .map_err(|err| format!("{}: {err}", key.display()))?;
                     Ok(ClientCert::new_with_certs(
-                        &certificates(certificate)?,
+                        &read_certificates(certificate)?,
                         private,
                     ))
                 });
         let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&certificates(ca)?))
+            .root_certs(RootCerts::new_with_certs(&read_certificates(ca)?))
             .client_cert(client.transpose()?)
             .unversioned_rustls_crypto_provider(Arc::new(
                 rustls::crypto::aws_lc_rs::default_provider(),
@@ -448,21 +490,21 @@ impl Gateway {
         Ok(agent.tls_config(tls.build()).build().into())
     }
 
-    /// Asks etcd's gateway for JSON.
+    /// Sends a request to an endpoint of the JSON gateway.
     fn post<T: DeserializeOwned>(
         &self,
         session: &EtcdSession,
-        member: SocketAddr,
-        what: &str,
+        address: SocketAddr,
+        endpoint: &str,
         body: &Value,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<T, CallError> {
-        let failed = |why: ureq::Error| match why {
+        let to_call_error = |err: ureq::Error| match err {
             ureq::Error::Timeout(_) => CallError::Timeout,
-            ureq::Error::Io(why) if why.kind() == ErrorKind::ConnectionRefused => {
-                CallError::Unreachable(format!("{member}: {why}"))
+            ureq::Error::Io(err) if err.kind() == ErrorKind::ConnectionRefused => {
+                CallError::Unreachable(format!("{address}: {err}"))
             }
-            why => CallError::Interrupted(format!("{member}: {why}")),
+            err => CallError::Interrupted(format!("{address}: {err}")),
         };
         let scheme = if self.config.ca.is_some() {
             "https"
@@ -471,47 +513,47 @@ impl Gateway {
         };
         let mut request = session
             .agent
-            .post(format!("{scheme}://{member}/v3/{what}"))
+            .post(format!("{scheme}://{address}/v3/{endpoint}"))
             .header("Content-Type", "application/json");
         if let Some(token) = &session.token {
             request = request.header("Authorization", token);
         }
-        let left = until
+        let remaining = deadline
             .saturating_duration_since(Instant::now())
             .max(Duration::from_millis(1));
         let sent = request
             .config()
-            .timeout_global(Some(left))
+            .timeout_global(Some(remaining))
             .build()
             .send(body.to_string().as_bytes());
-        let mut answer = sent.map_err(failed)?;
-        let bytes = answer
+        let mut response = sent.map_err(to_call_error)?;
+        let bytes = response
             .body_mut()
             .with_config()
-            .limit(BYTES)
+            .limit(MAX_BODY_BYTES)
             .read_to_vec()
-            .map_err(failed)?;
-        if !answer.status().is_success() {
-            // JSON, or a line of plain text.
-            let told = serde_json::from_slice::<Value>(&bytes)
+            .map_err(to_call_error)?;
+        if !response.status().is_success() {
+            // The body is JSON or a line of plain text.
+            let message = serde_json::from_slice::<Value>(&bytes)
                 .ok()
-                .and_then(|told| told["error"].as_str().map(str::to_owned));
-            let told = told.unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
-            let shown: String = told.trim().chars().take(SHOWN).collect();
+                .and_then(|message| message["error"].as_str().map(str::to_owned));
+            let message = message.unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
+            let truncated: String = message.trim().chars().take(MAX_ERROR_CHARS).collect();
             return Err(CallError::Refused(format!(
-                "{member}: {}: {shown}",
-                answer.status()
+                "{address}: {}: {truncated}",
+                response.status()
             )));
         }
-        serde_json::from_slice(&bytes).map_err(|why| {
+        serde_json::from_slice(&bytes).map_err(|err| {
             CallError::Malformed(format!(
-                "{member} is no etcd of version 3.4 or later ({why})"
+                "invalid response from {address}: etcd 3.4 or later is required ({err})"
             ))
         })
     }
 }
 
-/// What a transaction came to, in etcd's words.
+/// etcd's response to a transaction.
 #[derive(Deserialize)]
 pub struct TxnResponse {
     pub header: Header,
@@ -551,33 +593,38 @@ struct AuthResponse {
 
 fn read(file: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    let read = File::open(file).and_then(|file| file.take(BYTES).read_to_end(&mut bytes));
+    let read = File::open(file).and_then(|file| file.take(MAX_BODY_BYTES).read_to_end(&mut bytes));
     read.map(|_| bytes)
-        .map_err(|why| format!("{}: {why}", file.display()))
+        .map_err(|err| format!("{}: {err}", file.display()))
 }
 
-fn secret(file: &Path) -> Result<Vec<u8>, String> {
+fn read_secret(file: &Path) -> Result<Vec<u8>, String> {
     let mode = fs::metadata(file)
-        .map_err(|why| format!("{}: {why}", file.display()))?
+        .map_err(|err| format!("{}: {err}", file.display()))?
         .mode();
     let shown = file.display();
     if mode & 0o077 == 0 {
         read(file)
     } else {
-        Err(format!("{shown}: others may read it (chmod 600 {shown})"))
+        Err(format!(
+            "{shown} is accessible to other users (chmod 600 {shown})"
+        ))
     }
 }
 
-fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>, String> {
+fn read_certificates(file: &Path) -> Result<Vec<Certificate<'static>>, String> {
     let bytes = read(file)?;
     let found = parse_pem(&bytes).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
         Ok(_) => None,
-        Err(why) => Some(Err(format!("{}: {why}", file.display()))),
+        Err(err) => Some(Err(format!("{}: {err}", file.display()))),
     });
     let found: Vec<_> = found.collect::<Result<_, _>>()?;
     if found.is_empty() {
-        Err(format!("{}: there is no certificate in it", file.display()))
+        Err(format!(
+            "{}: the file contains no certificate",
+            file.display()
+        ))
     } else {
         Ok(found)
     }

@@ -1,7 +1,10 @@
-//! The witness as a process: it remembers for many clusters who was granted what ([`crate::quorum::witness`] decides), and answers after
-//! its disk has it. A key authorises voting for its own cluster and nothing else. Or an etcd remembers it: `etcd.rs`.
+//! The witness server and its client. The server records the grants of many clusters, using
+//! [`crate::quorum::witness`] for the decisions, and responds only after the record is on disk. A
+//! key authorises voting for its own cluster only. Alternatively, etcd stores the records
+//! (`etcd.rs`).
 //!
-//! Here: what travels to a witness and back, in the messages of [`crate::net::secure`]: two bytes of version, then MessagePack with names.
+//! This file defines the requests and replies, which are carried in the messages of
+//! [`crate::net::secure`]: a two-byte version followed by MessagePack with field names.
 
 mod etcd;
 mod server;
@@ -13,7 +16,7 @@ pub use server::WitnessServer;
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use server::WitnessedCluster;
 
-use crate::net::{CallError, Keys, Line, LinePurpose};
+use crate::net::{CallError, ConnectionPool, PoolPurpose, SharedKeys};
 use crate::quorum::witness::{Reply, WitnessRequest};
 use etcd::EtcdStore;
 use serde::de::DeserializeOwned;
@@ -23,23 +26,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Raised when what follows would be misread by an older program.
+/// The protocol version. Increment it when an older program would misread the messages.
 const VERSION: u16 = 2;
-/// Bytes of a question: a claim names [`crate::quorum::witness::LINEAGE`] generations at most.
-pub const QUESTION: usize = 16 * 1024;
+/// The maximum size of an encoded query in bytes. A claim names at most
+/// [`crate::quorum::witness::MAX_LINEAGE`] generations.
+pub const MAX_QUERY_BYTES: usize = 16 * 1024;
 
-/// A question about one module.
+/// A request about one module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
-    /// The replicated set.
+pub struct WitnessQuery {
+    /// The ID of the replicated set.
     pub module: Uuid,
-    /// What is asked.
+    /// The request.
     pub request: WitnessRequest,
 }
 
 fn encode(body: &impl Serialize) -> Vec<u8> {
     let mut bytes = VERSION.to_le_bytes().to_vec();
-    bytes.extend(rmp_serde::to_vec_named(body).expect("plain data becomes MessagePack"));
+    bytes.extend(rmp_serde::to_vec_named(body).expect("plain data always encodes as MessagePack"));
     bytes
 }
 
@@ -48,15 +52,15 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     rmp_serde::from_slice(body).ok()
 }
 
-impl Question {
-    /// For the wire.
+impl WitnessQuery {
+    /// Encodes the query for the wire.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// From the wire.
-    pub fn decode(bytes: &[u8]) -> Option<Question> {
-        if bytes.len() > QUESTION {
+    /// Decodes a query. Returns `None` if it is too large, malformed or of another version.
+    pub fn decode(bytes: &[u8]) -> Option<WitnessQuery> {
+        if bytes.len() > MAX_QUERY_BYTES {
             None
         } else {
             decode(bytes)
@@ -64,70 +68,79 @@ impl Question {
     }
 }
 
-/// For the wire.
+/// Encodes a reply for the wire.
 pub fn encode_reply(reply: &Reply) -> Vec<u8> {
     encode(reply)
 }
 
-/// From the wire.
+/// Decodes a reply. Returns `None` if it is malformed or of another version.
 pub fn decode_reply(bytes: &[u8]) -> Option<Reply> {
     decode(bytes)
 }
 
-/// The way to one witness. Many threads may share it.
+/// A client of one witness. It can be shared between threads.
 pub struct WitnessClient {
-    way: Backend,
+    backend: Backend,
 }
 
 enum Backend {
-    /// To our own process.
-    Process(Line),
-    /// There is none: this node decides as it would, on what etcd holds.
+    /// A connection to an `understudy witness` process.
+    Process(ConnectionPool),
+    /// There is no witness process. This node applies the witness's rules to the records in etcd.
     Etcd(Arc<EtcdStore>),
 }
 
 impl WitnessClient {
-    /// `keys`: of the witness' key file, not the cluster's.
-    pub fn new(address: SocketAddr, keys: Keys) -> WitnessClient {
+    /// Creates a client of the witness at `address`. `keys` come from the witness's key file, not
+    /// the cluster's.
+    pub fn new(address: SocketAddr, keys: SharedKeys) -> WitnessClient {
         WitnessClient {
-            way: Backend::Process(Line::new(LinePurpose::Witness, vec![address], keys)),
+            backend: Backend::Process(ConnectionPool::new(
+                PoolPurpose::Witness,
+                vec![address],
+                keys,
+            )),
         }
     }
 
-    /// An etcd holds the records.
+    /// Creates a client that keeps the records in etcd.
     pub fn etcd(settings: EtcdSettings) -> WitnessClient {
         WitnessClient {
-            way: Backend::Etcd(Arc::new(EtcdStore::new(settings))),
+            backend: Backend::Etcd(Arc::new(EtcdStore::new(settings))),
         }
     }
 
-    /// Lets this node find out when etcd is put back to an old state, as long as this client is there. Once for each daemon.
-    pub fn remember(&self) -> std::io::Result<()> {
-        match &self.way {
+    /// Enables detection of an etcd that was restored to an older state, for the lifetime of this
+    /// client. Call this once per daemon.
+    pub fn enable_rollback_detection(&self) -> std::io::Result<()> {
+        match &self.backend {
             Backend::Process(_) => Ok(()),
-            Backend::Etcd(etcd) => etcd.remember(),
+            Backend::Etcd(etcd) => etcd.spawn_counter_thread(),
         }
     }
 
-    /// Asks about the replicated set `module`, and waits for the answer at most `timeout`. Requests may be repeated: the same one gets the
-    /// same answer as long as nothing else was granted.
-    pub fn ask(
+    /// Sends a request about the replicated set `module` and waits up to `timeout` for the reply.
+    /// Requests are idempotent: a repeated request gets the same reply as long as nothing else has
+    /// been granted.
+    pub fn send_request(
         &self,
         module: Uuid,
         request: &WitnessRequest,
         timeout: Duration,
     ) -> Result<Reply, CallError> {
-        let line = match &self.way {
+        let line = match &self.backend {
             Backend::Process(line) => line,
-            Backend::Etcd(etcd) => return etcd.ask(module, request, timeout),
+            Backend::Etcd(etcd) => return etcd.handle_request(module, request, timeout),
         };
-        let question = Question {
+        let query = WitnessQuery {
             module,
             request: request.clone(),
         };
-        let answer = line.call(&question.encode(), timeout)?;
-        decode_reply(&answer).ok_or_else(|| {
-            CallError::Malformed("it is of another version: upgrade the older one".into())
+        let response = line.call(&query.encode(), timeout)?;
+        decode_reply(&response).ok_or_else(|| {
+            CallError::Malformed(
+                "it uses another protocol version: upgrade the older program".into(),
+            )
         })
     }
 }

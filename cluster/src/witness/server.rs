@@ -1,12 +1,13 @@
-//! The process and its records: one port, a thread for each connection, and one that looks for keys.
+//! The witness server and its records. It listens on one port, with a thread for each connection
+//! and one that reloads the keys.
 
-use super::Question;
-use crate::net::secure::{MessageKind, Secure, SecureError};
-use crate::net::{Acceptor, Arrival, limits};
+use super::WitnessQuery;
+use crate::net::secure::{MessageKind, SecureConnection, SecureError};
+use crate::net::{Acceptor, NewConnection, limits};
 use crate::quorum::witness::{Reply, Witness, WitnessRequest};
 use crate::{durable, witness};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
-use fsrepl::places::Quiet;
+use fsrepl::connection_limiter::LogRateLimiter;
 use fsrepl::report::{Failure, FailureKind};
 use fsrepl::wire::{Auth, Channel, KeyRing};
 use parking_lot::{Mutex, RwLock};
@@ -25,94 +26,109 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 use uuid::Uuid;
 
-/// Held while a witness uses the state directory.
-const LOCK: &str = "lock";
+/// The file that is locked while a witness uses the state directory.
+const LOCK_FILE: &str = "lock";
 
-/// Votes until it is dropped.
+/// A running witness. It serves requests until it is dropped.
 pub struct WitnessServer {
     acceptor: Option<Acceptor>,
     stop: Option<Sender<()>>,
-    looking: Option<JoinHandle<()>>,
+    reload_thread: Option<JoinHandle<()>>,
     _lock: File,
 }
 
 struct VoteHandler {
-    directory: RwLock<ClusterStore>,
-    refused: Quiet,
-    failed: Quiet,
+    store: RwLock<ClusterStore>,
+    rejection_log: LogRateLimiter,
+    error_log: LogRateLimiter,
 }
 
-fn failure(kind: FailureKind, why: impl std::fmt::Display, cure: &str) -> Failure {
-    Failure::new(kind, "cannot run the witness", why.to_string(), cure)
+fn startup_failure(kind: FailureKind, cause: impl std::fmt::Display, hint: &str) -> Failure {
+    Failure::new(kind, "cannot run the witness", cause.to_string(), hint)
 }
 
 impl WitnessServer {
-    /// `keys`: a directory with one key file for each cluster; `state`: a directory for the records, made if it is missing.
+    /// Starts the witness. `keys` is a directory with one key file per cluster. `state` is the
+    /// directory for the records and is created if it is missing.
     ///
     /// # Errors
-    /// Another witness has `state`, a record is of a newer version, a directory cannot be read, or the port is taken.
+    /// Another witness is using `state`, a record has a newer format, a directory cannot be read,
+    /// or the port is in use.
     pub fn start(listen: SocketAddr, keys: &Path, state: &Path) -> Result<WitnessServer, Failure> {
-        let lock = lock(state)?;
-        let mut directory = ClusterStore::open(keys, state).map_err(|why| match why {
-            RecordError::Newer(_) => failure(
+        let lock = lock_state_dir(state)?;
+        let mut store = ClusterStore::open(keys, state).map_err(|err| match err {
+            RecordError::Newer(_) => startup_failure(
                 FailureKind::Refused,
-                format!("{}: a record: {why}", state.display()),
-                "start the newer one",
+                format!("{}: a record is unusable: {err}", state.display()),
+                "run the newer version",
             ),
-            why => failure(
+            err => startup_failure(
                 FailureKind::Failed,
-                format!("{}: {why}", state.display()),
+                format!("{}: {err}", state.display()),
                 "make the state directory readable",
             ),
         })?;
-        directory.look().map_err(|why| {
-            let cure = "name a directory with --keys, and put each cluster's witness key into a file there";
-            failure(FailureKind::Usage, format!("{}: {why}", keys.display()), cure)
+        store.reload_keys().map_err(|err| {
+            let hint =
+                "specify a directory with --keys that contains one witness key file per cluster";
+            startup_failure(
+                FailureKind::Usage,
+                format!("{}: {err}", keys.display()),
+                hint,
+            )
         })?;
-        if directory.auth().is_none() {
+        if store.auth().is_none() {
             tracing::warn!(
-                "{} holds no keys: nobody gets votes before it does",
+                "{} contains no keys: all requests are rejected until one is added",
                 keys.display()
             );
         }
-        let desk = Arc::new(VoteHandler {
-            directory: RwLock::new(directory),
-            refused: Quiet::default(),
-            failed: Quiet::default(),
+        let handler = Arc::new(VoteHandler {
+            store: RwLock::new(store),
+            rejection_log: LogRateLimiter::default(),
+            error_log: LogRateLimiter::default(),
         });
-        let taking = desk.clone();
+        let connection_handler = handler.clone();
         let acceptor = Acceptor::start(
             "witness",
             &[listen],
             limits::WITNESS_CONNECTIONS,
             &[],
-            Arc::new(move |arrival| taking.take(arrival)),
+            Arc::new(move |arrival| connection_handler.handle_connection(arrival)),
         )
-        .map_err(|why| {
-            failure(
+        .map_err(|err| {
+            startup_failure(
                 FailureKind::Failed,
-                why,
-                "name an address of this host and a free port with --listen",
+                err,
+                "specify an address of this host and a free port with --listen",
             )
         })?;
         let (stop, stopped) = bounded::<()>(0);
-        let looking = std::thread::Builder::new()
+        let reload_thread = std::thread::Builder::new()
             .name("keys".into())
             .spawn(move || {
-                while stopped.recv_timeout(limits::KEYS_LOOK) == Err(RecvTimeoutError::Timeout) {
-                    desk.look();
+                while stopped.recv_timeout(limits::KEY_POLL_INTERVAL)
+                    == Err(RecvTimeoutError::Timeout)
+                {
+                    handler.reload_keys();
                 }
             })
-            .map_err(|why| failure(FailureKind::Failed, why, "free memory and threads"))?;
+            .map_err(|err| {
+                startup_failure(
+                    FailureKind::Failed,
+                    err,
+                    "check the available memory and the thread limit",
+                )
+            })?;
         Ok(WitnessServer {
             acceptor: Some(acceptor),
             stop: Some(stop),
-            looking: Some(looking),
+            reload_thread: Some(reload_thread),
             _lock: lock,
         })
     }
 
-    /// Where it listens.
+    /// Returns the address on which the witness listens.
     pub fn address(&self) -> Option<SocketAddr> {
         self.acceptor.as_ref()?.addresses().first().copied()
     }
@@ -122,67 +138,69 @@ impl Drop for WitnessServer {
     fn drop(&mut self) {
         self.stop = None;
         self.acceptor = None;
-        if let Some(looking) = self.looking.take() {
-            let _ = looking.join();
+        if let Some(reload_thread) = self.reload_thread.take() {
+            let _ = reload_thread.join();
         }
     }
 }
 
-/// One witness for one memory: two would grant twice.
-fn lock(state: &Path) -> Result<File, Failure> {
-    let told = |why: io::Error| {
-        failure(
+/// Locks the state directory. Two witnesses that share the records could grant the same claim to
+/// both nodes.
+fn lock_state_dir(state: &Path) -> Result<File, Failure> {
+    let to_failure = |err: io::Error| {
+        startup_failure(
             FailureKind::Failed,
-            format!("{}: {why}", state.display()),
-            "name a directory that this user can write with --state",
+            format!("{}: {err}", state.display()),
+            "specify a directory that this user can write to with --state",
         )
     };
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(state)
-        .map_err(told)?;
+        .map_err(to_failure)?;
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
         .mode(0o600)
-        .open(state.join(LOCK))
-        .map_err(told)?;
+        .open(state.join(LOCK_FILE))
+        .map_err(to_failure)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => {
-            let why = format!("another witness uses {}", state.display());
-            Err(failure(
+            let err = format!("another witness is using {}", state.display());
+            Err(startup_failure(
                 FailureKind::Refused,
-                why,
-                "stop it, or name another directory with --state",
+                err,
+                "stop it, or specify another directory with --state",
             ))
         }
-        Err(why) => Err(told(why.into())),
+        Err(err) => Err(to_failure(err.into())),
     }
 }
 
 impl VoteHandler {
-    fn look(&self) {
-        if let Err(error) = self.directory.write().look()
-            && let Some(unsaid) = self.failed.say()
+    fn reload_keys(&self) {
+        if let Err(error) = self.store.write().reload_keys()
+            && let Some(suppressed) = self.error_log.try_log()
         {
-            tracing::error!(%error, unsaid, "the directory of keys cannot be read: the keys of before are used");
+            tracing::error!(%error, suppressed, "failed to read the key directory; continuing with the previous keys");
         }
     }
 
-    fn take(&self, arrival: Arrival) {
-        let (stream, from, mut place) = arrival.split();
-        let refuse = |why: &dyn std::fmt::Display| {
-            if let Some(unsaid) = self.refused.say() {
-                tracing::warn!(%from, unsaid, "a connection was refused: {why}");
+    fn handle_connection(&self, arrival: NewConnection) {
+        let (stream, from, mut slot) = arrival.split();
+        let reject = |err: &dyn std::fmt::Display| {
+            if let Some(suppressed) = self.rejection_log.try_log() {
+                tracing::warn!(%from, suppressed, "rejected a connection: {err}");
             }
         };
-        let Some(auth) = self.directory.read().auth() else {
-            return refuse(&"there are no keys");
+        let Some(auth) = self.store.read().auth() else {
+            return reject(&"no keys are configured");
         };
-        // A check of the port, or who raced and won elsewhere, says nothing.
+        // A port check, or a client that won a connection race on another address, sends nothing
+        // and is not logged.
         if stream
             .set_read_timeout(Some(limits::PREFACE_TIMEOUT))
             .is_err()
@@ -192,216 +210,222 @@ impl VoteHandler {
         }
         let deadline = Instant::now() + limits::HANDSHAKE_TIMEOUT;
         let mut secure =
-            match Secure::accept(
-                stream,
-                &auth,
-                Channel::Witness,
-                deadline,
-                |_| Ok(Vec::new()),
-            ) {
+            match SecureConnection::accept(stream, &auth, Channel::Witness, deadline, |_| {
+                Ok(Vec::new())
+            }) {
                 Ok((secure, _)) => secure,
-                Err(why) => return refuse(&why),
+                Err(err) => return reject(&err),
             };
         let key = secure.key_id();
-        let Some(cluster) = self.directory.read().cluster(&key) else {
-            return refuse(&"its key was removed");
+        let Some(cluster) = self.store.read().cluster(&key) else {
+            return reject(&"its key was removed");
         };
-        let Some(_entered) = cluster.enter() else {
-            return refuse(&"its cluster has too many connections");
+        let Some(_connection_slot) = cluster.try_acquire_slot() else {
+            return reject(&"its cluster has too many connections");
         };
-        if !place.promote(secure.stream()) {
-            return refuse(&"too many connections at once");
+        if !slot.promote(secure.stream()) {
+            return reject(&"too many concurrent connections");
         }
-        let ended = loop {
-            if let Err(why) = self.answer(&mut secure, &key, &cluster) {
-                break why;
+        let close_reason = loop {
+            if let Err(err) = self.serve_request(&mut secure, &key, &cluster) {
+                break err;
             }
         };
-        tracing::debug!(%from, %ended, "a connection has ended");
+        tracing::debug!(%from, %close_reason, "connection closed");
     }
 
-    fn answer(
+    fn serve_request(
         &self,
-        secure: &mut Secure,
+        secure: &mut SecureConnection,
         key: &[u8; 16],
         cluster: &Arc<WitnessedCluster>,
     ) -> Result<(), SecureError> {
-        secure.wait(Instant::now() + limits::SERVER_IDLE)?;
+        secure.wait_for_message(Instant::now() + limits::SERVER_IDLE_TIMEOUT)?;
         let message = secure.recv(Instant::now() + limits::REQUEST_TIMEOUT)?;
-        let still = self
-            .directory
+        let key_is_valid = self
+            .store
             .read()
             .cluster(key)
-            .is_some_and(|now| Arc::ptr_eq(&now, cluster));
-        if !still {
+            .is_some_and(|current| Arc::ptr_eq(&current, cluster));
+        if !key_is_valid {
             return Err(SecureError::Malformed("its key was removed"));
         }
-        let (kind, answer) = match message.kind {
+        let (kind, response) = match message.kind {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
             MessageKind::Request => (
-                MessageKind::Answer,
+                MessageKind::Response,
                 witness::encode_reply(&self.vote(cluster, &message.bytes)?),
             ),
-            MessageKind::Answer | MessageKind::Pong => {
-                return Err(SecureError::Malformed("an answer to nothing"));
+            MessageKind::Response | MessageKind::Pong => {
+                return Err(SecureError::Malformed("a response without a request"));
             }
         };
         secure.send(
             kind,
             message.number,
-            &answer,
-            Instant::now() + limits::ANSWER_TIMEOUT,
+            &response,
+            Instant::now() + limits::RESPONSE_TIMEOUT,
         )
     }
 
     fn vote(&self, cluster: &WitnessedCluster, bytes: &[u8]) -> Result<Reply, SecureError> {
-        let Some(Question { module, request }) = Question::decode(bytes) else {
+        let Some(WitnessQuery { module, request }) = WitnessQuery::decode(bytes) else {
             return Ok(Reply::Malformed);
         };
         cluster.handle(module, &request).map_err(|error| {
-            if let Some(unsaid) = self.failed.say() {
-                tracing::error!(%error, unsaid, "{} cannot be written: nothing is granted", cluster.path().display());
+            if let Some(suppressed) = self.error_log.try_log() {
+                tracing::error!(%error, suppressed, "failed to write {}; the request is not granted", cluster.path().display());
             }
             SecureError::from(error)
         })
     }
 }
 
-// Which clusters a witness votes for: a file of keys each, in one directory that is looked at again and again, so that a cluster is added,
-// rotated or removed without a restart.
+// The clusters that the witness serves. Each has one key file in a directory that is rescanned
+// periodically, so a cluster can be added, rekeyed or removed without a restart.
 //
-// One cluster's record on disk. It is there, whole and flushed, before an answer that depends on it leaves.
+// Each cluster has one record on disk, which is written atomically and flushed before any response
+// that depends on it is sent.
 
-/// What tells that a file has changed.
-type Print = (u64, u64, i64, i64, i64, i64, u32);
+/// The file attributes used to detect a change: inode, size, mtime, ctime and mode.
+type Fingerprint = (u64, u64, i64, i64, i64, i64, u32);
 
-/// Clusters, found by their keys.
+/// The clusters, indexed by their keys.
 pub struct ClusterStore {
-    folder: PathBuf,
+    keys_dir: PathBuf,
     state: PathBuf,
-    /// Everything that has a record, with a key or without: a cluster has one record in memory, ever.
+    /// All clusters that have a record, even if they currently have no key. This ensures that a
+    /// cluster never has two records in memory.
     clusters: Vec<Arc<WitnessedCluster>>,
     by_key: HashMap<KeyId, Arc<WitnessedCluster>>,
     ring: Option<KeyRing>,
-    prints: Option<BTreeMap<OsString, Print>>,
+    key_files: Option<BTreeMap<OsString, Fingerprint>>,
 }
 
 impl ClusterStore {
-    /// With all records of before. A damaged one is put aside: its cluster begins with an empty memory, which refuses.
-    pub fn open(folder: &Path, state: &Path) -> Result<ClusterStore, RecordError> {
+    /// Loads all existing records. A corrupt record is renamed, and its cluster begins with a blank
+    /// record, which refuses all claims.
+    pub fn open(keys_dir: &Path, state: &Path) -> Result<ClusterStore, RecordError> {
         let mut clusters = Vec::new();
         for entry in std::fs::read_dir(state)? {
             let path = entry?.path();
-            if path.extension().is_none_or(|end| end != SUFFIX) {
+            if path.extension().is_none_or(|end| end != RECORD_EXTENSION) {
                 continue;
             }
             match WitnessedCluster::load(&path) {
                 Ok(cluster) => clusters.push(Arc::new(cluster)),
-                Err(RecordError::Damaged(why)) => put_aside(&path, &why)?,
+                Err(RecordError::Damaged(err)) => quarantine_record(&path, &err)?,
                 Err(RecordError::Newer(schema)) => return Err(RecordError::Newer(schema)),
-                Err(RecordError::Io(why)) => {
+                Err(RecordError::Io(err)) => {
                     return Err(
-                        io::Error::new(why.kind(), format!("{}: {why}", path.display())).into(),
+                        io::Error::new(err.kind(), format!("{}: {err}", path.display())).into(),
                     );
                 }
             }
         }
         let by_key = HashMap::new();
         Ok(ClusterStore {
-            folder: folder.into(),
+            keys_dir: keys_dir.into(),
             state: state.into(),
             clusters,
             by_key,
             ring: None,
-            prints: None,
+            key_files: None,
         })
     }
 
-    /// The cluster that has this key now.
+    /// Returns the cluster that currently has this key.
     pub fn cluster(&self, key: &KeyId) -> Option<Arc<WitnessedCluster>> {
         self.by_key.get(key).cloned()
     }
 
-    /// All keys, for a handshake; none without any.
+    /// Returns all keys for use in a handshake, or `None` if there are none.
     pub fn auth(&self) -> Option<Auth> {
         self.ring.clone().map(Auth::Keys)
     }
 
-    /// Reads the keys again if a file has changed. What is wrong with one file concerns its cluster only.
-    pub fn look(&mut self) -> io::Result<()> {
-        let prints = fingerprints(&self.folder)?;
-        if self.prints.as_ref() == Some(&prints) {
+    /// Reloads the keys if any file has changed. An error in one file affects only its cluster.
+    pub fn reload_keys(&mut self) -> io::Result<()> {
+        let key_files = fingerprints(&self.keys_dir)?;
+        if self.key_files.as_ref() == Some(&key_files) {
             return Ok(());
         }
         let (mut by_key, mut rings, mut complete) = (HashMap::new(), Vec::new(), true);
-        for name in prints.keys().take(limits::CLUSTERS) {
-            match self.read(&self.folder.join(name), &by_key) {
+        for name in key_files.keys().take(limits::MAX_CLUSTERS) {
+            match self.load_key_file(&self.keys_dir.join(name), &by_key) {
                 Ok((ring, cluster)) => {
                     by_key.extend(ring.iter().map(|key| (key.id, cluster.clone())));
                     if !self
                         .clusters
                         .iter()
-                        .any(|known| Arc::ptr_eq(known, &cluster))
+                        .any(|matching| Arc::ptr_eq(matching, &cluster))
                     {
                         self.clusters.push(cluster);
                     }
                     rings.push(ring);
                 }
-                Err(Unusable::Now(why)) => {
+                Err(KeyFileError::Transient(err)) => {
                     complete = false;
-                    tracing::error!("{}: this cluster gets no votes: {why}", name.display());
+                    tracing::error!(
+                        "{}: this cluster cannot use the witness: {err}",
+                        name.display()
+                    );
                 }
-                Err(Unusable::File(why)) => {
-                    tracing::error!("{}: this cluster gets no votes: {why}", name.display())
+                Err(KeyFileError::Invalid(err)) => {
+                    tracing::error!(
+                        "{}: this cluster cannot use the witness: {err}",
+                        name.display()
+                    )
                 }
             }
         }
-        if prints.len() > limits::CLUSTERS {
+        if key_files.len() > limits::MAX_CLUSTERS {
             tracing::error!(
-                "{}: more than {} files: the others are not used",
-                self.folder.display(),
-                limits::CLUSTERS
+                "{}: more than {} key files; the rest are ignored",
+                self.keys_dir.display(),
+                limits::MAX_CLUSTERS
             );
         }
         tracing::info!(
             clusters = rings.len(),
-            "votes for the keys in {}",
-            self.folder.display()
+            "loaded the keys in {}",
+            self.keys_dir.display()
         );
         self.ring = KeyRing::union(&rings);
         self.by_key = by_key;
-        // What failed for the disk's sake is tried again at the next look.
-        self.prints = complete.then_some(prints);
+        // After a disk error, the next scan retries even if no file has changed.
+        self.key_files = complete.then_some(key_files);
         Ok(())
     }
 
-    fn read(
+    fn load_key_file(
         &self,
         path: &Path,
         taken: &HashMap<KeyId, Arc<WitnessedCluster>>,
-    ) -> Result<(KeyRing, Arc<WitnessedCluster>), Unusable> {
-        let ring = KeyRing::load(path).map_err(|why| Unusable::File(why.to_string()))?;
+    ) -> Result<(KeyRing, Arc<WitnessedCluster>), KeyFileError> {
+        let ring = KeyRing::load(path).map_err(|err| KeyFileError::Invalid(err.to_string()))?;
         if ring.iter().any(|key| taken.contains_key(&key.id)) {
-            return Err(Unusable::File(
-                "another file in this directory has one of its keys".into(),
+            return Err(KeyFileError::Invalid(
+                "another file in this directory contains one of its keys".into(),
             ));
         }
-        let mut known = self
+        let mut matching = self
             .clusters
             .iter()
-            .filter(|cluster| cluster.has_any(&ring));
-        let now = |why: io::Error| Unusable::Now(format!("its record cannot be written: {why}"));
-        match (known.next(), known.next()) {
+            .filter(|cluster| cluster.has_any_key(&ring));
+        let transient_error =
+            |err: io::Error| KeyFileError::Transient(format!("failed to write its record: {err}"));
+        match (matching.next(), matching.next()) {
             (Some(cluster), None) => {
-                cluster.note_keys(&ring).map_err(now)?;
+                cluster.update_keys(&ring).map_err(transient_error)?;
                 Ok((ring, cluster.clone()))
             }
             (None, _) => Ok((
                 ring.clone(),
-                Arc::new(WitnessedCluster::blank(&self.state, &ring).map_err(now)?),
+                Arc::new(WitnessedCluster::blank(&self.state, &ring).map_err(transient_error)?),
             )),
-            (Some(one), Some(other)) => Err(Unusable::File(format!(
-                "its keys belonged to two clusters ({} and {}): give each cluster a file of its own",
+            (Some(one), Some(other)) => Err(KeyFileError::Invalid(format!(
+                "its keys belonged to two clusters ({} and {}): use a separate file for each cluster",
                 one.path().display(),
                 other.path().display()
             ))),
@@ -409,107 +433,108 @@ impl ClusterStore {
     }
 }
 
-enum Unusable {
-    /// Until the file is changed.
-    File(String),
-    /// Perhaps not at the next look.
-    Now(String),
+enum KeyFileError {
+    /// The key file is invalid until it is changed.
+    Invalid(String),
+    /// A failure that may not recur at the next scan.
+    Transient(String),
 }
 
-fn put_aside(path: &Path, why: &str) -> io::Result<()> {
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(".damaged");
+fn quarantine_record(path: &Path, reason: &str) -> io::Result<()> {
+    let mut new_path = path.as_os_str().to_owned();
+    new_path.push(".damaged");
     tracing::error!(
-        "{}: {why}: put aside; its cluster has to register anew",
+        "{}: {reason}; the record was renamed to *.damaged, and its cluster must register again",
         path.display()
     );
-    std::fs::rename(path, aside)
+    std::fs::rename(path, new_path)
 }
 
-fn fingerprints(folder: &Path) -> io::Result<BTreeMap<OsString, Print>> {
-    let mut prints = BTreeMap::new();
-    for entry in std::fs::read_dir(folder)? {
+fn fingerprints(keys_dir: &Path) -> io::Result<BTreeMap<OsString, Fingerprint>> {
+    let mut key_files = BTreeMap::new();
+    for entry in std::fs::read_dir(keys_dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        // Editors and copies in progress.
+        // Skip temporary files of editors and copy tools.
         if name.as_encoded_bytes().starts_with(b".") || name.as_encoded_bytes().ends_with(b"~") {
             continue;
         }
-        // A file that has gone meanwhile is seen at the next look.
-        let Ok(found) = std::fs::metadata(entry.path()) else {
+        // A file that was removed in the meantime is handled by the next scan.
+        let Ok(metadata) = std::fs::metadata(entry.path()) else {
             continue;
         };
-        if found.is_file() {
-            prints.insert(
+        if metadata.is_file() {
+            key_files.insert(
                 name,
                 (
-                    found.ino(),
-                    found.size(),
-                    found.mtime(),
-                    found.mtime_nsec(),
-                    found.ctime(),
-                    found.ctime_nsec(),
-                    found.mode(),
+                    metadata.ino(),
+                    metadata.size(),
+                    metadata.mtime(),
+                    metadata.mtime_nsec(),
+                    metadata.ctime(),
+                    metadata.ctime_nsec(),
+                    metadata.mode(),
                 ),
             );
         }
     }
-    Ok(prints)
+    Ok(key_files)
 }
 
-/// Version of the file.
+/// The version of the record file format.
 const SCHEMA: u32 = 1;
-/// End of a file's name.
-pub const SUFFIX: &str = "json";
+/// The extension of record files.
+pub const RECORD_EXTENSION: &str = "json";
 
 pub type KeyId = [u8; 16];
 
-/// The first line of the file.
+/// The first line of a record file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Content {
+struct RecordFile {
     schema: u32,
-    /// Ids of all keys that the cluster's file held, as UUIDs: after a rotation the record is still found.
+    /// The IDs of the keys in the cluster's key file, as UUIDs. They identify the record across a
+    /// key rotation.
     keys: Vec<Uuid>,
     memory: Witness,
 }
 
-/// The second line.
+/// The second line of a record file: the checksum of the first.
 #[derive(Serialize, Deserialize)]
-struct Seal {
+struct Checksum {
     blake3: String,
 }
 
-/// Why a record cannot be used.
+/// The reason why a record cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// Not what was written.
-    #[error("it is damaged: {0}")]
+    /// The file is corrupt.
+    #[error("it is corrupt: {0}")]
     Damaged(String),
-    /// Of a later program.
-    #[error("its schema is {0} and this program knows {SCHEMA}: upgrade this program")]
+    /// The file was written by a later version.
+    #[error("its schema is {0}, but this program supports {SCHEMA}: upgrade this program")]
     Newer(u32),
-    /// Of the disk.
+    /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// A cluster and what is remembered of it.
+/// A cluster and its witness record.
 pub struct WitnessedCluster {
     path: PathBuf,
-    content: Mutex<Content>,
+    content: Mutex<RecordFile>,
     connections: AtomicUsize,
 }
 
 impl WitnessedCluster {
-    /// Of a file of before.
+    /// Loads an existing record file.
     pub fn load(path: &Path) -> Result<WitnessedCluster, RecordError> {
         let mut text = String::new();
         let read = File::open(path)?
-            .take(limits::RECORD_FILE + 1)
+            .take(limits::MAX_RECORD_BYTES + 1)
             .read_to_string(&mut text);
         match read {
-            Ok(length) if length as u64 <= limits::RECORD_FILE => {}
-            Ok(_) => return Err(RecordError::Damaged("it is too long".into())),
+            Ok(length) if length as u64 <= limits::MAX_RECORD_BYTES => {}
+            Ok(_) => return Err(RecordError::Damaged("the file is too large".into())),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 return Err(RecordError::Damaged(error.to_string()));
             }
@@ -523,16 +548,17 @@ impl WitnessedCluster {
         })
     }
 
-    /// Of a cluster that is not known here: a memory that refuses until a pair in sync registers. On disk when this returns.
+    /// Creates the record of an unknown cluster. It refuses all claims until an in-sync pair
+    /// registers. The record is durable when this returns.
     pub fn blank(state: &Path, ring: &KeyRing) -> io::Result<WitnessedCluster> {
-        let keys = ids(ring);
-        let path = state.join(format!("{}.{SUFFIX}", keys[0].simple()));
-        let content = Content {
+        let keys = key_ids(ring);
+        let path = state.join(format!("{}.{RECORD_EXTENSION}", keys[0].simple()));
+        let content = RecordFile {
             schema: SCHEMA,
             keys,
             memory: Witness::blank(Uuid::new_v4()),
         };
-        durable::renew(&path, encode(&content).as_bytes())?;
+        durable::replace_using_spare(&path, encode(&content).as_bytes())?;
         Ok(WitnessedCluster {
             path,
             content: Mutex::new(content),
@@ -540,33 +566,33 @@ impl WitnessedCluster {
         })
     }
 
-    /// Whether this cluster has or had one of these keys.
-    pub fn has_any(&self, ring: &KeyRing) -> bool {
+    /// Returns true if the record lists one of these keys.
+    pub fn has_any_key(&self, ring: &KeyRing) -> bool {
         let content = self.content.lock();
         ring.iter()
             .any(|key| content.keys.contains(&Uuid::from_bytes(key.id)))
     }
 
-    /// Notes keys that came in a rotation, on disk.
-    pub fn note_keys(&self, ring: &KeyRing) -> io::Result<()> {
+    /// Durably updates the key IDs after a key rotation.
+    pub fn update_keys(&self, ring: &KeyRing) -> io::Result<()> {
         let mut content = self.content.lock();
-        let keys = ids(ring);
+        let keys = key_ids(ring);
         if content.keys == keys {
             return Ok(());
         }
-        let next = Content {
+        let next = RecordFile {
             keys,
             ..content.clone()
         };
-        durable::renew(&self.path, encode(&next).as_bytes())?;
+        durable::replace_using_spare(&self.path, encode(&next).as_bytes())?;
         *content = next;
         Ok(())
     }
 
-    /// Answers, with the record on disk if it changed.
+    /// Handles a request. If the record changed, it is durable when this returns.
     ///
     /// # Errors
-    /// The record cannot be written: nothing was granted, and nothing may be answered.
+    /// The record cannot be written. Nothing was granted, and no reply may be sent.
     pub fn handle(&self, module: Uuid, request: &WitnessRequest) -> io::Result<Reply> {
         let mut content = self.content.lock();
         if matches!(request, WitnessRequest::Query) {
@@ -575,68 +601,71 @@ impl WitnessedCluster {
         let mut next = content.clone();
         let (reply, changed) = next.memory.handle(module, request);
         if changed {
-            durable::renew(&self.path, encode(&next).as_bytes())?;
+            durable::replace_using_spare(&self.path, encode(&next).as_bytes())?;
             *content = next;
         }
         Ok(reply)
     }
 
-    /// Counts a connection; none when there are too many.
-    pub fn enter(&self) -> Option<Entered<'_>> {
+    /// Takes one of the cluster's connection slots, or returns `None` if all are in use.
+    pub fn try_acquire_slot(&self) -> Option<ConnectionSlot<'_>> {
         let before = self.connections.fetch_add(1, Ordering::SeqCst);
-        let entered = Entered(self);
-        (before < limits::CLUSTER_CONNECTIONS).then_some(entered)
+        let slot = ConnectionSlot(self);
+        (before < limits::CLUSTER_CONNECTIONS).then_some(slot)
     }
 
-    /// Where it is kept.
+    /// Returns the path of the record file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// A connection that is counted.
-pub struct Entered<'a>(&'a WitnessedCluster);
+/// A connection slot, which is released on drop.
+pub struct ConnectionSlot<'a>(&'a WitnessedCluster);
 
-impl Drop for Entered<'_> {
+impl Drop for ConnectionSlot<'_> {
     fn drop(&mut self) {
         self.0.connections.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-fn ids(ring: &KeyRing) -> Vec<Uuid> {
+fn key_ids(ring: &KeyRing) -> Vec<Uuid> {
     ring.iter().map(|key| Uuid::from_bytes(key.id)).collect()
 }
 
-fn encode(content: &Content) -> String {
-    let mut text = serde_json::to_string(content).expect("plain data becomes JSON");
+fn encode(content: &RecordFile) -> String {
+    let mut text =
+        serde_json::to_string(content).expect("serializing plain data to JSON cannot fail");
     text.push('\n');
-    let seal = Seal {
+    let checksum = Checksum {
         blake3: blake3::hash(text.as_bytes()).to_hex().to_string(),
     };
-    text.push_str(&serde_json::to_string(&seal).expect("plain data becomes JSON"));
+    text.push_str(
+        &serde_json::to_string(&checksum).expect("serializing plain data to JSON cannot fail"),
+    );
     text.push('\n');
     text
 }
 
-fn decode(text: &str) -> Result<Content, RecordError> {
-    let damaged = |what: &str| RecordError::Damaged(what.into());
+fn decode(text: &str) -> Result<RecordFile, RecordError> {
+    let damaged = |reason: &str| RecordError::Damaged(reason.into());
     let at = text
         .find('\n')
-        .ok_or_else(|| damaged("it has no second line"))?;
-    let (line, seal) = text.split_at(at + 1);
-    let seal: Seal =
-        serde_json::from_str(seal).map_err(|_| damaged("its second line holds no digest"))?;
-    if blake3::hash(line.as_bytes()).to_hex().as_str() != seal.blake3 {
-        return Err(damaged("its digest does not match"));
+        .ok_or_else(|| damaged("the checksum line is missing"))?;
+    let (line, checksum) = text.split_at(at + 1);
+    let checksum: Checksum =
+        serde_json::from_str(checksum).map_err(|_| damaged("the checksum line is invalid"))?;
+    if blake3::hash(line.as_bytes()).to_hex().as_str() != checksum.blake3 {
+        return Err(damaged("the checksum does not match"));
     }
     #[derive(Deserialize)]
     struct Schema {
         schema: u32,
     }
     let schema: Schema =
-        serde_json::from_str(line).map_err(|why| RecordError::Damaged(why.to_string()))?;
+        serde_json::from_str(line).map_err(|err| RecordError::Damaged(err.to_string()))?;
     if schema.schema != SCHEMA {
         return Err(RecordError::Newer(schema.schema));
     }
-    serde_json::from_str(line).map_err(|why| RecordError::Damaged(why.to_string()))
+    serde_json::from_str(line).map_err(|err| RecordError::Damaged(err.to_string()))
 }

@@ -1,7 +1,8 @@
-//! The marks that are durable and may be leaned on without asking the table: a sharded index.
+//! A sharded index of the active regions. They are durable, so operations can rely on them without
+//! locking the slot table.
 
-use super::key::{Level, MarkKey};
-use super::set::{Epoch, Hot};
+use super::key::{Level, RegionKey};
+use super::set::{ActiveRegions, Epoch};
 use crossbeam::utils::CachePadded;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -12,89 +13,93 @@ const SHARDS: usize = 64;
 
 #[derive(Default)]
 struct ActiveShard {
-    marks: FxHashMap<MarkKey, Epoch>,
+    regions: FxHashMap<RegionKey, Epoch>,
     hits: u64,
 }
 
-/// Durable marks with the epoch of their last use.
-pub struct Index {
+/// The active regions, each with the epoch of its last use.
+pub struct ActiveIndex {
     shards: Vec<CachePadded<Mutex<ActiveShard>>>,
-    /// Marks present of each level: a level without any is not looked at.
+    /// The number of active regions at each level. Lookups skip empty levels.
     levels: [AtomicUsize; 5],
 }
 
-impl Index {
-    /// An empty index.
-    pub fn new() -> Index {
-        Index {
+impl ActiveIndex {
+    /// Creates an empty index.
+    pub fn new() -> ActiveIndex {
+        ActiveIndex {
             shards: (0..SHARDS).map(|_| Default::default()).collect(),
             levels: Default::default(),
         }
     }
 
-    fn shard(&self, key: MarkKey) -> &Mutex<ActiveShard> {
+    fn shard(&self, key: RegionKey) -> &Mutex<ActiveShard> {
         let mixed = (key.base ^ key.tail.rotate_left(29)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         &self.shards[(mixed >> 58) as usize]
     }
 
-    /// Whether a durable mark covers `key`; if so it counts as used in `epoch`.
-    pub fn hit(&self, key: MarkKey, epoch: Epoch) -> bool {
-        self.hit_one(key, epoch)
+    /// Returns true if an active region covers `key`, and records its use in `epoch`.
+    pub fn hit(&self, key: RegionKey, epoch: Epoch) -> bool {
+        self.hit_exact(key, epoch)
             || Level::COARSER.iter().any(|l| {
                 *l > key.level()
                     && self.levels[*l as usize].load(SeqCst) != 0
-                    && self.hit_one(key.at(*l), epoch)
+                    && self.hit_exact(key.at_level(*l), epoch)
             })
     }
 
-    fn hit_one(&self, key: MarkKey, epoch: Epoch) -> bool {
+    fn hit_exact(&self, key: RegionKey, epoch: Epoch) -> bool {
         let mut shard = self.shard(key).lock();
-        let Some(last) = shard.marks.get_mut(&key) else {
+        let Some(last_used) = shard.regions.get_mut(&key) else {
             return false;
         };
-        *last = epoch.max(*last);
+        *last_used = epoch.max(*last_used);
         shard.hits += 1;
         true
     }
 
-    /// Makes a durable mark known.
-    pub fn publish(&self, key: MarkKey, last: Epoch) {
+    /// Adds a durable region to the index.
+    pub fn publish(&self, key: RegionKey, last_used: Epoch) {
         let mut shard = self.shard(key).lock();
-        if let Some(known) = shard.marks.get_mut(&key) {
-            *known = last.max(*known);
+        if let Some(existing) = shard.regions.get_mut(&key) {
+            *existing = last_used.max(*existing);
             return;
         }
-        shard.marks.insert(key, last);
+        shard.regions.insert(key, last_used);
         self.levels[key.level() as usize].fetch_add(1, SeqCst);
     }
 
-    /// Forgets every mark.
+    /// Removes all regions.
     pub fn clear(&self) {
-        self.shards.iter().for_each(|s| s.lock().marks.clear());
+        self.shards.iter().for_each(|s| s.lock().regions.clear());
         self.levels.iter().for_each(|l| l.store(0, SeqCst));
     }
 
-    /// Marks that cost nothing so far.
+    /// Returns the number of successful lookups so far.
     pub fn hits(&self) -> u64 {
         self.shards.iter().map(|s| s.lock().hits).sum()
     }
 }
 
-impl Hot for &Index {
-    fn take(&mut self, key: MarkKey) -> Option<Epoch> {
-        let last = self.shard(key).lock().marks.remove(&key);
-        if last.is_some() {
+impl ActiveRegions for &ActiveIndex {
+    fn take(&mut self, key: RegionKey) -> Option<Epoch> {
+        let last_used = self.shard(key).lock().regions.remove(&key);
+        if last_used.is_some() {
             self.levels[key.level() as usize].fetch_sub(1, SeqCst);
         }
-        last
+        last_used
     }
 
-    fn take_idle(&mut self, key: MarkKey, behind: Epoch) -> bool {
+    fn take_idle(&mut self, key: RegionKey, stable_epoch: Epoch) -> bool {
         let mut shard = self.shard(key).lock();
-        if shard.marks.get(&key).is_some_and(|last| *last > behind) {
+        if shard
+            .regions
+            .get(&key)
+            .is_some_and(|last_used| *last_used > stable_epoch)
+        {
             return false;
         }
-        if shard.marks.remove(&key).is_some() {
+        if shard.regions.remove(&key).is_some() {
             self.levels[key.level() as usize].fetch_sub(1, SeqCst);
         }
         true

@@ -1,17 +1,20 @@
-//! The write-ahead dirty set of the primary.
+//! The activity log: a write-ahead record of the primary's dirty regions, similar to DRBD's.
 //!
-//! Before a system call changes the tree, what it changes is marked, durably. After any crash the
-//! marks name everything in which the two replicas may differ, so that a resync costs what
-//! changed. A mark that is there already (hot) costs one sharded lock; objects younger than the
-//! birth floor are dirty by definition and cost one load; a new mark costs one flush, shared by
-//! all threads that need one at that time.
+//! Before a system call modifies the tree, the affected region is durably marked dirty. After any
+//! crash, the dirty regions cover everything in which the two replicas may differ, so the cost of a
+//! resync is proportional to the changes.
 //!
-//! Order of one operation: [`ActivityLog::begin`] → `mark_*` → the system call → take its sequence
-//! number → [`LoggedOp::finish`]. A mark is cleared only when every operation that leaned on it has a
-//! number at or below the stable watermark (both disks flushed), and never without a peer in sync.
+//! Marking a region that is already active costs one sharded lock. Objects created above the ID
+//! high-water mark are implicitly dirty and cost one atomic load. A new region costs one flush,
+//! which is shared by all threads that need one at that time.
 //!
-//! `key`, `set` and `record` are pure; `open_ops` and `active` are shared state without I/O; `ring` is
-//! the file; this file puts them together and shares flushes.
+//! An operation calls [`ActivityLog::begin`] and `mark_*`, makes its system call, obtains its
+//! sequence number, and calls [`LoggedOp::finish`]. A region is cleared only while the peer is in
+//! sync, and only when every operation that relied on it has a sequence number at or below the
+//! stable watermark (flushed on both disks).
+//!
+//! `key`, `set` and `record` are pure. `open_ops` and `active` hold shared state without I/O.
+//! `ring` manages the file. This module combines them and implements group commit.
 
 mod active;
 mod key;
@@ -22,443 +25,478 @@ mod set;
 #[cfg(test)]
 mod tests;
 
-pub use key::{Aspect, Level, MarkKey};
-pub use record::MarksLost;
+pub use key::{Aspect, Level, RegionKey};
+pub use record::LogLoadError;
 pub use set::DirtySet;
 
 use crate::id::{ObjectId, Seq};
 use crate::limits;
-use active::Index;
+use active::ActiveIndex;
 use open_ops::OpenOps;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use record::CHANGES;
-use ring::{Ending, RingLog};
-use set::{Epoch, Marked, Set, Ticket};
+use record::MAX_CHANGES;
+use ring::{RingLog, WriteKind};
+use set::{Epoch, MarkedRegion, SlotTable, Ticket};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// What bounds an activity log.
+/// The size limits of an activity log.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Marks held at a time.
+    /// The maximum number of dirty regions recorded at a time.
     pub slots: usize,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
-            slots: limits::JOURNAL_SLOTS,
+            slots: limits::ACTIVITY_LOG_SLOTS,
         }
     }
 }
 
 impl Limits {
     fn slots(self) -> usize {
-        self.slots
-            .clamp(limits::JOURNAL_SLOTS_MIN, limits::JOURNAL_SLOTS_MAX)
+        self.slots.clamp(
+            limits::ACTIVITY_LOG_SLOTS_MIN,
+            limits::ACTIVITY_LOG_SLOTS_MAX,
+        )
     }
 }
 
-/// What the last run left.
+/// The state recovered from the previous run's log.
 #[derive(Clone, Debug)]
 pub struct Recovered {
-    /// The last run ended with [`ActivityLog::close_clean`]; `dirty` may still hold marks, for a peer
-    /// that was away.
+    /// True if the previous run ended with [`ActivityLog::close_clean`]. `dirty` may still contain
+    /// regions if the peer was disconnected.
     pub clean: bool,
-    /// Set when the marks are lost: `dirty` is everything, and only a full compare will do.
-    pub full_compare_reason: Option<MarksLost>,
-    /// What may differ.
+    /// Set if the log could not be recovered. `dirty` then covers everything, and a full comparison
+    /// is required.
+    pub full_compare_reason: Option<LogLoadError>,
+    /// The regions that may differ from the peer.
     pub dirty: DirtySet,
-    /// Objects above may differ in everything.
-    pub birth_floor: ObjectId,
-    /// What the replica had written with [`ActivityLog::set_note`]; empty when lost.
+    /// The ID high-water mark. Objects with a higher ID are entirely dirty.
+    pub id_high_water: ObjectId,
+    /// The bytes stored with [`ActivityLog::set_note`]. Empty if the log could not be recovered.
     pub note: Vec<u8>,
 }
 
-/// Figures since the activity log was opened.
+/// Metrics collected since the activity log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogCounters {
-    /// Synchronous writes of the log.
+    /// The number of synchronous log writes.
     pub flushes: u64,
-    /// Marks found hot.
-    pub hot_hits: u64,
-    /// Marks that had to be made or waited for.
-    pub cold_marks: u64,
-    /// Times that marks were made coarser because the table was full.
+    /// The number of lookups that found the region already active.
+    pub active_hits: u64,
+    /// The number of lookups that had to add a region or wait for it to become durable.
+    pub active_misses: u64,
+    /// The number of times that regions were merged because the table was full.
     pub coarsenings: u64,
-    /// Slots in use.
+    /// The number of slots in use.
     pub slots_used: u64,
 }
 
-/// An epoch that is over and whose operations are all numbered.
-struct Sealed {
+/// An epoch that has ended and whose operations all have sequence numbers.
+struct DrainedEpoch {
     epoch: Epoch,
     bound: Seq,
-    floor: ObjectId,
+    high_water: ObjectId,
 }
 
 struct Core {
-    set: Set,
-    /// The last change on disk.
+    set: SlotTable,
+    /// The ticket of the last durable change.
     written: Ticket,
-    /// A thread is writing, outside this lock.
+    /// True while a thread writes the log with this lock released.
     flushing: bool,
-    /// Writings that failed, and why the last one did: waiters compare the count.
+    /// The number of failed writes, which waiters compare to detect a new failure. `last_error` is
+    /// the cause of the most recent one.
     failures: u64,
-    failure: io::ErrorKind,
+    last_error: io::ErrorKind,
     in_sync: bool,
-    /// A resync has healed what is marked: nothing of it needs to stay longer than until both disks have it.
-    healed: bool,
+    /// Set when a resync has repaired all dirty regions. They can all be cleared as soon as both
+    /// disks have flushed.
+    resynced: bool,
     closed: bool,
-    /// The epoch that is over but not drained, with the floor announced at its end.
-    cutting: Option<(Epoch, ObjectId)>,
-    sealed: VecDeque<Sealed>,
-    /// Uses up to this epoch are stable.
-    behind: Option<Epoch>,
-    /// The floor that may be on disk; the announced one is ahead of it.
-    floor: ObjectId,
-    floor_written: ObjectId,
+    /// The epoch that has ended but still has open operations, and the high-water mark published at
+    /// its end.
+    draining: Option<(Epoch, ObjectId)>,
+    drained: VecDeque<DrainedEpoch>,
+    /// All operations up to and including this epoch are stable.
+    stable_epoch: Option<Epoch>,
+    /// The high-water mark that may be written to disk. The published one can be higher.
+    high_water: ObjectId,
+    high_water_written: ObjectId,
 }
 
 /// The activity log. All methods may be called from any thread.
 pub struct ActivityLog {
-    flight: OpenOps,
-    index: Index,
+    open_ops: OpenOps,
+    index: ActiveIndex,
     core: Mutex<Core>,
     flushed: Condvar,
     log: Mutex<RingLog>,
-    /// Objects above need no mark.
-    announced: AtomicU64,
+    /// The published ID high-water mark. Objects above it need not be marked.
+    published_high_water: AtomicU64,
     flushes: AtomicU64,
-    cold: AtomicU64,
+    active_misses: AtomicU64,
 }
 
 impl ActivityLog {
-    /// A new log in `dir` (the `.understudy` directory) in place of any old one. Everything is
-    /// dirty until a peer has been brought in sync.
+    /// Creates a log in `dir` (the `.understudy` directory), replacing any existing one. Everything
+    /// is dirty until a peer has been brought in sync.
     pub fn create(dir: impl AsFd, limits: Limits) -> io::Result<ActivityLog> {
         let (activity_log, log) =
             ActivityLog::prepare(limits.slots(), &DirtySet::everything(), Vec::new());
         activity_log.install(&ring::DiskDirectory(dir), log)
     }
 
-    /// This replica equals its peer, and both have all objects up to `floor`: nothing stays marked. For a node that follows:
-    /// nobody may mark what still counts while this runs.
-    pub fn equal(&self, floor: ObjectId) -> io::Result<()> {
+    /// Clears all dirty regions, because this replica equals its peer and both have all objects up
+    /// to `high_water`.
+    ///
+    /// For use on a secondary only. Regions that are marked concurrently with this call may be
+    /// lost.
+    pub fn clear_all(&self, high_water: ObjectId) -> io::Result<()> {
         crate::faults::step("log-clear")?;
-        // What a failed write left on the disk is written over first.
-        self.settle(self.core.lock())?;
+        // First overwrite anything that a failed write left on disk.
+        self.flush_all(self.core.lock())?;
         let mut core = self.core.lock();
         while core.flushing {
             self.flushed.wait(&mut core);
         }
-        let written = self.log.lock().append(&[], floor, Ending::Equal);
+        let written = self.log.lock().append(&[], high_water, WriteKind::Reset);
         self.flushes.fetch_add(1, SeqCst);
         self.index.clear();
         core.set.reset();
-        core.written = core.set.made();
-        (core.floor, core.floor_written) = (floor, floor);
-        self.announced.store(floor.0, SeqCst);
+        core.written = core.set.last_ticket();
+        (core.high_water, core.high_water_written) = (high_water, high_water);
+        self.published_high_water.store(high_water.0, SeqCst);
         if written.is_err() {
-            // It may be on the disk all the same: no mark from before counts. The next one is written with these.
+            // The reset may have reached the disk despite the error, so no earlier region can be
+            // relied on. Mark everything dirty; these changes are written with the next region.
             Aspect::ALL
                 .into_iter()
-                .for_each(|aspect| core.set.restore(MarkKey::all(aspect), &mut &self.index));
+                .for_each(|aspect| core.set.restore(RegionKey::all(aspect), &mut &self.index));
         }
         written
     }
 
-    /// Both nodes have all objects up to `floor`. For a node that follows: whoever leads uses [`ActivityLog::cut`].
-    pub fn raise_floor(&self, floor: ObjectId) -> io::Result<()> {
+    /// Durably records that both nodes have all objects up to `high_water`. For use on a secondary;
+    /// a primary uses [`ActivityLog::end_epoch`].
+    pub fn raise_high_water(&self, high_water: ObjectId) -> io::Result<()> {
         let mut core = self.core.lock();
-        core.floor = core.floor.max(floor);
-        self.announced.fetch_max(core.floor.0, SeqCst);
-        self.settle(core)
+        core.high_water = core.high_water.max(high_water);
+        self.published_high_water
+            .fetch_max(core.high_water.0, SeqCst);
+        self.flush_all(core)
     }
 
-    /// Opens the log in `dir` and says what the last run left. A log that is missing or damaged is
-    /// made anew, with everything dirty.
+    /// Opens the log in `dir` and returns the state left by the previous run. A missing or damaged
+    /// log is recreated with everything dirty.
     pub fn open(dir: impl AsFd, limits: Limits) -> io::Result<(ActivityLog, Recovered)> {
         ActivityLog::open_in(&ring::DiskDirectory(dir), limits)
     }
 
     fn open_in(
-        place: &impl ring::LogDirectory,
+        dir: &impl ring::LogDirectory,
         limits: Limits,
     ) -> io::Result<(ActivityLog, Recovered)> {
-        let recovered = Recovered::from_loaded(ring::load(place));
+        let recovered = Recovered::from_loaded(ring::load(dir));
         let (activity_log, log) =
             ActivityLog::prepare(limits.slots(), &recovered.dirty, recovered.note.clone());
-        Ok((activity_log.install(place, log)?, recovered))
+        Ok((activity_log.install(dir, log)?, recovered))
     }
 
-    /// An activity log with these marks, and the log that holds the same, not written yet.
+    /// Builds an activity log that contains `dirty`, and a matching ring that has not been written
+    /// yet.
     fn prepare(slots: usize, dirty: &DirtySet, note: Vec<u8>) -> (ActivityLog, RingLog) {
-        let index = Index::new();
-        let mut set = Set::new(slots);
-        let mut keys: Vec<MarkKey> = dirty.keys().collect();
+        let index = ActiveIndex::new();
+        let mut set = SlotTable::new(slots);
+        let mut keys: Vec<RegionKey> = dirty.keys().collect();
         keys.sort_by_key(|k| std::cmp::Reverse(k.level()));
         keys.iter().for_each(|k| set.restore(*k, &mut &index));
-        set.calm();
+        set.reset_burst_detection();
         set.drain(usize::MAX);
-        set.marks().for_each(|(key, last)| index.publish(key, last));
-        let log = RingLog::new(set.image(), dirty.birth_floor, note);
+        set.regions()
+            .for_each(|(key, last)| index.publish(key, last));
+        let log = RingLog::new(set.image(), dirty.id_high_water, note);
         let core = Core {
-            written: set.made(),
+            written: set.last_ticket(),
             set,
             flushing: false,
             failures: 0,
-            failure: io::ErrorKind::Other,
+            last_error: io::ErrorKind::Other,
             in_sync: false,
-            healed: false,
+            resynced: false,
             closed: false,
-            cutting: None,
-            sealed: VecDeque::new(),
-            behind: None,
-            floor: dirty.birth_floor,
-            floor_written: dirty.birth_floor,
+            draining: None,
+            drained: VecDeque::new(),
+            stable_epoch: None,
+            high_water: dirty.id_high_water,
+            high_water_written: dirty.id_high_water,
         };
         let activity_log = ActivityLog {
-            flight: OpenOps::new(),
+            open_ops: OpenOps::new(),
             index,
             core: Mutex::new(core),
             flushed: Condvar::new(),
             log: Mutex::new(RingLog::new(Vec::new(), ObjectId(0), Vec::new())),
-            announced: AtomicU64::new(dirty.birth_floor.0),
+            published_high_water: AtomicU64::new(dirty.id_high_water.0),
             flushes: AtomicU64::new(0),
-            cold: AtomicU64::new(0),
+            active_misses: AtomicU64::new(0),
         };
         (activity_log, log)
     }
 
-    fn install(self, place: &impl ring::LogDirectory, mut log: RingLog) -> io::Result<ActivityLog> {
-        ring::replace(place, &mut log)?;
+    fn install(self, dir: &impl ring::LogDirectory, mut log: RingLog) -> io::Result<ActivityLog> {
+        ring::replace(dir, &mut log)?;
         *self.log.lock() = log;
         Ok(self)
     }
 
-    /// An operation begins. Take this before its first mark.
+    /// Begins an operation. Call this before marking any region for it.
     pub fn begin(&self) -> LoggedOp<'_> {
         LoggedOp {
             activity_log: self,
-            epoch: self.flight.enter(),
+            epoch: self.open_ops.enter(),
             seq: 0,
         }
     }
 
-    /// The peer holds everything: resync has healed all marks, and operations travel. `at` is the
-    /// highest number given so far. From now on checkpoints clear.
-    pub fn in_sync(&self, at: Seq) {
-        self.flight.note(at);
+    /// Records that the peer is in sync: the resync has repaired all dirty regions, and operations
+    /// are being replicated. `highest_seq` is the highest sequence number assigned so far. From now
+    /// on, checkpoints clear regions.
+    pub fn set_in_sync(&self, highest_seq: Seq) {
+        self.open_ops.observe_seq(highest_seq);
         let mut core = self.core.lock();
         core.in_sync = true;
-        core.healed = true;
-        core.sealed
+        core.resynced = true;
+        core.drained
             .iter_mut()
-            .for_each(|s| s.bound = s.bound.max(at));
+            .for_each(|s| s.bound = s.bound.max(highest_seq));
     }
 
-    /// Whether further checkpoints would clear something even if nothing is written any more.
+    /// Returns true if further checkpoints would clear regions even without new writes.
     pub fn is_clearable(&self) -> bool {
         let core = self.core.lock();
         core.in_sync && core.set.used() > 0
     }
 
-    /// There is no peer, or it is being resynced: nothing is cleared or evicted any more.
-    pub fn alone(&self) {
+    /// Records that the peer is disconnected or being resynchronised. Regions are no longer cleared
+    /// or evicted.
+    pub fn set_out_of_sync(&self) {
         self.core.lock().in_sync = false;
     }
 
-    /// Call when a checkpoint operation is issued, and now and then while alone. `birth` is the
-    /// highest object id given so far: once this cut is stable, only younger objects are dirty by
-    /// definition. Any value is safe. Does nothing while operations from before the last cut are
-    /// still not numbered.
-    pub fn cut(&self, birth: ObjectId) {
+    /// Ends the current epoch. Call this when a checkpoint operation is issued, and periodically
+    /// while degraded.
+    ///
+    /// `highest_id` is the highest object ID assigned so far. Once the epoch is stable, only
+    /// objects above it are implicitly dirty. Any value is safe. The epoch does not end while
+    /// operations of the previous epoch still lack a sequence number.
+    pub fn end_epoch(&self, highest_id: ObjectId) {
         let mut core = self.core.lock();
-        core.set.calm();
-        self.seal(&mut core);
-        if !core.in_sync || core.cutting.is_some() || core.closed {
+        core.set.reset_burst_detection();
+        self.collect_drained_epoch(&mut core);
+        if !core.in_sync || core.draining.is_some() || core.closed {
             return;
         }
-        let epoch = self.flight.now();
-        // Both take effect before the next epoch begins: its operations cannot lean on what retires.
-        let floor = self.announced.fetch_max(birth.0, SeqCst).max(birth.0);
-        let healed = std::mem::take(&mut core.healed);
-        core.set.retire(epoch, healed, &mut &self.index);
-        self.flight.advance();
-        core.cutting = Some((epoch, ObjectId(floor)));
-        self.seal(&mut core);
+        let epoch = self.open_ops.current_epoch();
+        // Both steps take effect before the next epoch begins, so its operations cannot rely on a
+        // retiring region or on the previous high-water mark.
+        let high_water = self
+            .published_high_water
+            .fetch_max(highest_id.0, SeqCst)
+            .max(highest_id.0);
+        let resynced = std::mem::take(&mut core.resynced);
+        core.set.retire(epoch, resynced, &mut &self.index);
+        self.open_ops.advance();
+        core.draining = Some((epoch, ObjectId(high_water)));
+        self.collect_drained_epoch(&mut core);
     }
 
-    /// Whether every operation from before the last cut has its number: a flush of all numbers given so far covers them.
-    pub fn is_numbered(&self) -> bool {
+    /// Returns true if every operation of the previous epoch has its sequence number. A flush of
+    /// all numbers assigned so far then covers that epoch.
+    pub fn is_epoch_drained(&self) -> bool {
         let mut core = self.core.lock();
-        self.seal(&mut core);
-        core.cutting.is_none()
+        self.collect_drained_epoch(&mut core);
+        core.draining.is_none()
     }
 
-    /// Both disks hold every operation up to `stable`: clears what only those used.
-    pub fn stable(&self, stable: Seq) -> io::Result<()> {
+    /// Records that both disks hold every operation up to `stable`, and clears regions that only
+    /// those operations used.
+    pub fn advance_stable(&self, stable: Seq) -> io::Result<()> {
         let mut core = self.core.lock();
-        self.seal(&mut core);
-        if !core.in_sync || core.closed || self.flight.is_lossy() {
+        self.collect_drained_epoch(&mut core);
+        if !core.in_sync || core.closed || self.open_ops.has_unknown_outcome() {
             return Ok(());
         }
-        while core.sealed.front().is_some_and(|s| s.bound <= stable) {
-            let Some(sealed) = core.sealed.pop_front() else {
+        while core.drained.front().is_some_and(|s| s.bound <= stable) {
+            let Some(drained) = core.drained.pop_front() else {
                 break;
             };
-            core.behind = Some(sealed.epoch);
-            core.floor = core.floor.max(sealed.floor);
+            core.stable_epoch = Some(drained.epoch);
+            core.high_water = core.high_water.max(drained.high_water);
         }
-        let Some(behind) = core.behind else {
+        let Some(stable_epoch) = core.stable_epoch else {
             return Ok(());
         };
-        let idle = self.flight.now().saturating_sub(limits::JOURNAL_IDLE_CUTS);
-        core.set.clear(behind, idle, &mut &self.index);
-        self.settle(core)
+        let idle = self
+            .open_ops
+            .current_epoch()
+            .saturating_sub(limits::ACTIVITY_LOG_IDLE_CUTS);
+        core.set.clear(stable_epoch, idle, &mut &self.index);
+        self.flush_all(core)
     }
 
-    /// Both disks hold every operation up to `stable`; then [`ActivityLog::cut`] for the next time.
-    pub fn checkpoint(&self, stable: Seq, birth: ObjectId) -> io::Result<()> {
-        self.stable(stable)?;
-        self.cut(birth);
+    /// Calls [`ActivityLog::advance_stable`], then [`ActivityLog::end_epoch`] to prepare the next
+    /// checkpoint.
+    pub fn checkpoint(&self, stable: Seq, highest_id: ObjectId) -> io::Result<()> {
+        self.advance_stable(stable)?;
+        self.end_epoch(highest_id);
         Ok(())
     }
 
-    /// Notes the bound of the epoch that is over, when it can be known.
-    fn seal(&self, core: &mut Core) {
-        let Some((epoch, floor)) = core.cutting else {
+    /// Records the sequence bound of the ended epoch, once all its operations have finished.
+    fn collect_drained_epoch(&self, core: &mut Core) {
+        let Some((epoch, high_water)) = core.draining else {
             return;
         };
-        if let Some(bound) = self.flight.bound(epoch) {
-            core.sealed.push_back(Sealed {
+        if let Some(bound) = self.open_ops.seq_bound(epoch) {
+            core.drained.push_back(DrainedEpoch {
                 epoch,
                 bound,
-                floor,
+                high_water,
             });
-            core.cutting = None;
+            core.draining = None;
         }
     }
 
-    /// The last word of a run: every operation is finished and none will come; marks are refused
-    /// from here on. In sync and with both disks holding everything up to `stable`, nothing stays
-    /// marked; otherwise the marks are kept.
-    pub fn close_clean(&self, stable: Seq, birth: ObjectId) -> io::Result<()> {
+    /// Closes the log at a clean shutdown. All operations must have finished, and later attempts to
+    /// mark a region fail.
+    ///
+    /// If the peer is in sync and `stable` covers every operation, all regions are cleared.
+    /// Otherwise they are preserved. Fails with `ResourceBusy` if an operation is still open.
+    pub fn close_clean(&self, stable: Seq, highest_id: ObjectId) -> io::Result<()> {
         let mut core = self.core.lock();
         core.closed = true;
-        self.settle(core)?;
+        self.flush_all(core)?;
         let mut core = self.core.lock();
-        // Nothing is hot and nobody is young any more: an operation that is not counted yet meets
-        // the closed table.
+        // Disable both fast paths, so that an operation that has not been counted yet reaches the
+        // table and finds it closed.
         self.index.clear();
-        self.announced.store(u64::MAX, SeqCst);
-        if !self.flight.is_quiet() {
+        self.published_high_water.store(u64::MAX, SeqCst);
+        if !self.open_ops.is_idle() {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
-                "operations are under way",
+                "operations are still in progress",
             ));
         }
-        let equal = core.in_sync && !self.flight.is_lossy() && self.flight.highest() <= stable;
-        let (floor, ending) = if equal {
-            (core.floor.max(birth), Ending::Clean)
+        let is_identical = core.in_sync
+            && !self.open_ops.has_unknown_outcome()
+            && self.open_ops.highest_seq() <= stable;
+        let (high_water, ending) = if is_identical {
+            (core.high_water.max(highest_id), WriteKind::CloseClean)
         } else {
-            (core.floor, Ending::Kept)
+            (core.high_water, WriteKind::CloseDirty)
         };
-        self.log.lock().append(&[], floor, ending)?;
-        if equal {
+        self.log.lock().append(&[], high_water, ending)?;
+        if is_identical {
             core.set.reset();
-            core.floor = floor;
+            core.high_water = high_water;
         }
         Ok(())
     }
 
-    /// What may differ from the peer now.
+    /// Returns the regions that may currently differ from the peer.
     pub fn dirty(&self) -> DirtySet {
         let core = self.core.lock();
-        core.set.dirty(core.floor)
+        core.set.dirty(core.high_water)
     }
 
-    /// Figures since opening.
+    /// Returns the metrics collected since the log was opened.
     pub fn counters(&self) -> LogCounters {
         let core = self.core.lock();
         LogCounters {
             flushes: self.flushes.load(SeqCst),
-            hot_hits: self.index.hits(),
-            cold_marks: self.cold.load(SeqCst),
+            active_hits: self.index.hits(),
+            active_misses: self.active_misses.load(SeqCst),
             coarsenings: core.set.coarsenings,
             slots_used: core.set.used() as u64,
         }
     }
 
-    /// What the replica noted last.
+    /// Returns the bytes last stored with [`ActivityLog::set_note`].
     pub fn note(&self) -> Vec<u8> {
         self.log.lock().note().to_vec()
     }
 
-    /// Replaces the replica's note, durably (at most [`limits::JOURNAL_NOTE`] bytes).
+    /// Durably replaces the replica's note, an opaque value of at most
+    /// [`limits::ACTIVITY_LOG_NOTE_BYTES`] bytes.
     pub fn set_note(&self, note: &[u8]) -> io::Result<()> {
         self.log.lock().set_note(note)
     }
 
-    /// Takes marks of the peer over, as fine as they are there: many at once are no storm.
-    pub fn adopt(&self, keys: impl Iterator<Item = MarkKey>) -> io::Result<()> {
+    /// Durably adds the peer's dirty regions at their original granularity. They do not count as a
+    /// burst, so they are not widened.
+    pub fn merge_peer_regions(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
         crate::faults::step("log-adopt")?;
         let op = self.begin();
         let mut core = self.core.lock();
         if core.closed {
-            return Err(io::Error::other("the dirty log is closed"));
+            return Err(io::Error::other("the activity log is closed"));
         }
-        let mut need = 0;
-        for key in keys.filter(|key| !op.is_young(key.objects().0)) {
-            core.set.calm();
-            need = core
+        let mut required_ticket = 0;
+        for key in keys.filter(|key| !op.is_above_high_water(key.objects().0)) {
+            core.set.reset_burst_detection();
+            required_ticket = core
                 .set
                 .mark(key, op.epoch, None, &mut &self.index)
                 .ticket
-                .max(need);
+                .max(required_ticket);
         }
-        self.wait_for(core, need)
+        self.wait_until_durable(core, required_ticket)
     }
 
-    fn mark(&self, keys: impl Iterator<Item = MarkKey>, epoch: Epoch) -> io::Result<()> {
-        let mut cold = keys.filter(|k| !self.index.hit(*k, epoch)).peekable();
-        if cold.peek().is_none() {
+    fn mark(&self, keys: impl Iterator<Item = RegionKey>, epoch: Epoch) -> io::Result<()> {
+        let mut misses = keys.filter(|k| !self.index.hit(*k, epoch)).peekable();
+        if misses.peek().is_none() {
             return Ok(());
         }
         let mut core = self.core.lock();
         if core.closed {
-            return Err(io::Error::other("the dirty log is closed"));
+            return Err(io::Error::other("the activity log is closed"));
         }
-        let mut need = 0;
-        for key in cold {
-            self.cold.fetch_add(1, SeqCst);
-            let behind = core
-                .behind
-                .filter(|_| core.in_sync && !self.flight.is_lossy());
-            let marked = core.set.mark(key, epoch, behind, &mut &self.index);
-            self.offer(&core, marked);
-            need = marked.ticket.max(need);
+        let mut required_ticket = 0;
+        for key in misses {
+            self.active_misses.fetch_add(1, SeqCst);
+            let stable_epoch = core
+                .stable_epoch
+                .filter(|_| core.in_sync && !self.open_ops.has_unknown_outcome());
+            let marked = core.set.mark(key, epoch, stable_epoch, &mut &self.index);
+            self.activate_if_durable(&core, marked);
+            required_ticket = marked.ticket.max(required_ticket);
         }
-        self.wait_for(core, need)
+        self.wait_until_durable(core, required_ticket)
     }
 
-    /// A mark that is durable but was not hot, like one that had been about to go.
-    fn offer(&self, core: &Core, marked: Marked) {
+    /// Activates a region that is durable but not in the index, such as one that was retiring.
+    fn activate_if_durable(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
-            self.index.publish(marked.key, marked.last);
+            self.index.publish(marked.key, marked.last_used);
         }
     }
 
-    /// Waits until the change is on disk. Whoever finds nobody writing writes for all.
-    fn wait_for(&self, mut core: MutexGuard<'_, Core>, ticket: Ticket) -> io::Result<()> {
+    /// Waits until the change `ticket` is durable. If no write is in progress, the calling thread
+    /// writes on behalf of all waiters.
+    fn wait_until_durable(&self, mut core: MutexGuard<'_, Core>, ticket: Ticket) -> io::Result<()> {
         let failures = core.failures;
         while core.written < ticket {
             if core.failures != failures {
-                return Err(core.failure.into());
+                return Err(core.last_error.into());
             }
             if core.flushing {
                 self.flushed.wait(&mut core);
@@ -469,10 +507,13 @@ impl ActivityLog {
         Ok(())
     }
 
-    /// Waits until everything decided so far is on disk, the floor included.
-    fn settle(&self, mut core: MutexGuard<'_, Core>) -> io::Result<()> {
-        let made = core.set.made();
-        while core.written < made || core.floor_written < core.floor || core.flushing {
+    /// Waits until all changes made so far, including the high-water mark, are durable.
+    fn flush_all(&self, mut core: MutexGuard<'_, Core>) -> io::Result<()> {
+        let last_ticket = core.set.last_ticket();
+        while core.written < last_ticket
+            || core.high_water_written < core.high_water
+            || core.flushing
+        {
             if core.flushing {
                 self.flushed.wait(&mut core);
             } else {
@@ -482,26 +523,31 @@ impl ActivityLog {
         Ok(())
     }
 
-    /// Writes what is queued, with the lock released meanwhile.
+    /// Writes one batch of queued changes. The lock is released during the write.
     fn flush(&self, core: &mut MutexGuard<'_, Core>) -> io::Result<()> {
-        let (changes, floor) = (core.set.drain(CHANGES * limits::JOURNAL_BATCH), core.floor);
+        let (changes, high_water) = (
+            core.set.drain(MAX_CHANGES * limits::ACTIVITY_LOG_BATCH),
+            core.high_water,
+        );
         core.flushing = true;
         let result = MutexGuard::unlocked(core, || {
-            self.log.lock().append(&changes, floor, Ending::Open)
+            self.log
+                .lock()
+                .append(&changes, high_water, WriteKind::Append)
         });
         core.flushing = false;
         self.flushed.notify_all();
         if let Err(error) = result {
-            core.set.put_back(&changes);
+            core.set.requeue(&changes);
             core.failures += 1;
-            core.failure = error.kind();
+            core.last_error = error.kind();
             return Err(error);
         }
         self.flushes.fetch_add(1, SeqCst);
-        core.floor_written = floor;
+        core.high_water_written = high_water;
         for change in changes {
             core.written += 1;
-            if let Some(last) = core.set.placed(change, core.written) {
+            if let Some(last) = core.set.last_use_if_current(change, core.written) {
                 self.index.publish(change.key, last);
             }
         }
@@ -510,30 +556,34 @@ impl ActivityLog {
 }
 
 impl Recovered {
-    fn from_loaded(loaded: Result<(record::Superblock, record::Rebuilt), MarksLost>) -> Recovered {
+    fn from_loaded(
+        loaded: Result<(record::Superblock, record::RebuiltState), LogLoadError>,
+    ) -> Recovered {
         match loaded {
             Ok((superblock, state)) => Recovered {
                 clean: state.clean,
                 full_compare_reason: None,
-                dirty: DirtySet::new(state.slots, state.floor),
-                birth_floor: state.floor,
+                dirty: DirtySet::new(state.slots, state.high_water),
+                id_high_water: state.high_water,
                 note: superblock.note,
             },
-            Err(lost) => Recovered {
+            Err(err) => Recovered {
                 clean: false,
-                full_compare_reason: Some(lost),
+                full_compare_reason: Some(err),
                 dirty: DirtySet::everything(),
-                birth_floor: ObjectId(0),
+                id_high_water: ObjectId(0),
                 note: Vec::new(),
             },
         }
     }
 }
 
-/// One operation between its marks and its number. Dropped without [`LoggedOp::finish`] it says that
-/// nothing was changed (the system call failed); dropped by a panic it says that nobody knows, and
-/// nothing is cleared any more in this run.
-#[must_use = "the marks are safe from being cleared only while this lives"]
+/// A guard that covers one operation from marking its regions until it has a sequence number.
+///
+/// Dropping it without [`LoggedOp::finish`] means that nothing was modified (the system call
+/// failed). If it is dropped by a panic, the outcome is unknown, and no region is cleared for the
+/// rest of this run.
+#[must_use = "the marked regions are protected from clearing only while this guard exists"]
 pub struct LoggedOp<'a> {
     activity_log: &'a ActivityLog,
     epoch: Epoch,
@@ -541,51 +591,54 @@ pub struct LoggedOp<'a> {
 }
 
 impl LoggedOp<'_> {
-    /// `len` bytes of a file's content from `offset` on are about to change.
+    /// Durably marks `len` bytes of a file's content at `offset` as dirty.
     pub fn mark_extent(&self, object: ObjectId, offset: u64, len: u64) -> io::Result<()> {
-        if self.is_young(object) {
+        if self.is_above_high_water(object) {
             return Ok(());
         }
         self.activity_log
             .mark(key::extents(object, offset, len), self.epoch)
     }
 
-    /// Names in a directory are about to change.
+    /// Durably marks the entries of a directory as dirty.
     pub fn mark_entries(&self, directory: ObjectId) -> io::Result<()> {
         self.mark_object(Aspect::Entries, directory)
     }
 
-    /// Attributes are about to change.
+    /// Durably marks the attributes of an object as dirty.
     pub fn mark_attrs(&self, object: ObjectId) -> io::Result<()> {
         self.mark_object(Aspect::Attrs, object)
     }
 
-    /// What these keys name may differ from now on: one flush for all of them.
-    pub fn mark_keys(&self, keys: impl Iterator<Item = MarkKey>) -> io::Result<()> {
+    /// Durably marks all of `keys` as dirty, sharing one flush.
+    pub fn mark_keys(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
         self.activity_log.mark(
-            keys.filter(|key| !self.is_young(key.objects().0)),
+            keys.filter(|key| !self.is_above_high_water(key.objects().0)),
             self.epoch,
         )
     }
 
     fn mark_object(&self, aspect: Aspect, object: ObjectId) -> io::Result<()> {
-        if self.is_young(object) {
+        if self.is_above_high_water(object) {
             return Ok(());
         }
-        self.activity_log
-            .mark(std::iter::once(MarkKey::object(aspect, object)), self.epoch)
+        self.activity_log.mark(
+            std::iter::once(RegionKey::object(aspect, object)),
+            self.epoch,
+        )
     }
 
-    fn is_young(&self, object: ObjectId) -> bool {
-        object.0 > self.activity_log.announced.load(SeqCst)
+    fn is_above_high_water(&self, object: ObjectId) -> bool {
+        object.0 > self.activity_log.published_high_water.load(SeqCst)
     }
 
-    /// Nobody knows what the disk holds: nothing is cleared any more in this run.
-    pub fn doubt(&self) {
-        self.activity_log.flight.lose();
+    /// Reports that the state of the disk is unknown. No region is cleared for the rest of this
+    /// run.
+    pub fn report_unknown_outcome(&self) {
+        self.activity_log.open_ops.record_unknown_outcome();
     }
 
-    /// The change is made and has this number.
+    /// Completes the operation with its sequence number.
     pub fn finish(mut self, seq: Seq) {
         self.seq = seq;
     }
@@ -594,8 +647,8 @@ impl LoggedOp<'_> {
 impl Drop for LoggedOp<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() && self.seq == 0 {
-            self.activity_log.flight.lose();
+            self.activity_log.open_ops.record_unknown_outcome();
         }
-        self.activity_log.flight.leave(self.epoch, self.seq);
+        self.activity_log.open_ops.leave(self.epoch, self.seq);
     }
 }

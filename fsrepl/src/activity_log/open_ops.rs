@@ -1,10 +1,13 @@
-//! Which operations are between their marks and their sequence number.
+//! Tracks the operations that have marked their regions but have no sequence number yet.
 //!
-//! An operation marks before it changes the tree and is numbered after, so when a mark is made
-//! nobody can say up to which number it will be needed. Time is therefore cut into epochs: an
-//! operation belongs to the epoch in which it began; once an epoch is over and its last operation
-//! is numbered, the highest number given so far bounds all of them. Marks last used in that epoch
-//! are disposable when that number is stable.
+//! An operation marks its regions before it modifies the tree and gets its sequence number
+//! afterwards. When a region is marked, the last sequence number that will depend on it is
+//! therefore unknown.
+//!
+//! To bound it, time is divided into epochs, and each operation belongs to the epoch in which it
+//! began. Once an epoch has ended and all its operations have finished, the highest sequence number
+//! assigned so far bounds all of them. Regions last used in that epoch can be cleared when that
+//! number is stable.
 
 use super::set::Epoch;
 use crate::id::Seq;
@@ -12,32 +15,34 @@ use crossbeam::utils::CachePadded;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-/// Counts operations by epoch. Two epochs can be open at a time: the current and the one before.
+/// Counts open operations per epoch. Only the current and the previous epoch can have open
+/// operations.
 pub struct OpenOps {
     epoch: CachePadded<AtomicU64>,
     open: [CachePadded<AtomicU64>; 2],
-    highest: CachePadded<AtomicU64>,
-    lost: AtomicBool,
+    highest_seq: CachePadded<AtomicU64>,
+    unknown_outcome: AtomicBool,
 }
 
 impl OpenOps {
-    /// Epoch 0 is for marks found on disk; operations begin in 1.
+    /// Creates a tracker in epoch 1. Epoch 0 is reserved for regions recovered from disk.
     pub fn new() -> OpenOps {
         OpenOps {
             epoch: CachePadded::new(AtomicU64::new(1)),
             open: Default::default(),
-            highest: Default::default(),
-            lost: AtomicBool::new(false),
+            highest_seq: Default::default(),
+            unknown_outcome: AtomicBool::new(false),
         }
     }
 
-    /// An operation begins.
+    /// Registers a new operation and returns its epoch.
     pub fn enter(&self) -> Epoch {
         loop {
             let epoch = self.epoch.load(SeqCst);
             let open = &self.open[(epoch & 1) as usize];
             open.fetch_add(1, SeqCst);
-            // Counted in an epoch that ended meanwhile: nobody waits for this count.
+            // Retry if the epoch ended in the meantime, because it may already be considered
+            // drained.
             if self.epoch.load(SeqCst) == epoch {
                 return epoch;
             }
@@ -45,54 +50,56 @@ impl OpenOps {
         }
     }
 
-    /// An operation has its number (0: it changed nothing).
+    /// Unregisters an operation. `seq` is its sequence number, or 0 if it modified nothing.
     pub fn leave(&self, epoch: Epoch, seq: Seq) {
         if seq != 0 {
-            self.note(seq);
+            self.observe_seq(seq);
         }
         self.open[(epoch & 1) as usize].fetch_sub(1, SeqCst);
     }
 
-    /// Numbers up to this one may have been given.
-    pub fn note(&self, seq: Seq) {
-        if self.highest.load(SeqCst) < seq {
-            self.highest.fetch_max(seq, SeqCst);
+    /// Records that sequence numbers up to `seq` may have been assigned.
+    pub fn observe_seq(&self, seq: Seq) {
+        if self.highest_seq.load(SeqCst) < seq {
+            self.highest_seq.fetch_max(seq, SeqCst);
         }
     }
 
-    /// An operation ended without saying what it did: nothing may be cleared any more.
-    pub fn lose(&self) {
-        self.lost.store(true, SeqCst);
+    /// Records that an operation ended with an unknown outcome. No region may be cleared
+    /// afterwards.
+    pub fn record_unknown_outcome(&self) {
+        self.unknown_outcome.store(true, SeqCst);
     }
 
-    /// Whether that happened.
-    pub fn is_lossy(&self) -> bool {
-        self.lost.load(SeqCst)
+    /// Returns true if any operation ended with an unknown outcome.
+    pub fn has_unknown_outcome(&self) -> bool {
+        self.unknown_outcome.load(SeqCst)
     }
 
-    /// The epoch that new operations join.
-    pub fn now(&self) -> Epoch {
+    /// Returns the epoch that new operations join.
+    pub fn current_epoch(&self) -> Epoch {
         self.epoch.load(SeqCst)
     }
 
-    /// Ends the epoch. The one before must have been drained.
+    /// Ends the current epoch. The previous one must have been drained.
     pub fn advance(&self) {
         self.epoch.fetch_add(1, SeqCst);
     }
 
-    /// The bound on the numbers of an epoch that is over, when its operations all have theirs.
-    pub fn bound(&self, epoch: Epoch) -> Option<Seq> {
-        debug_assert!(epoch < self.now());
-        (self.open[(epoch & 1) as usize].load(SeqCst) == 0).then(|| self.highest.load(SeqCst))
+    /// Returns an upper bound on the sequence numbers of an ended epoch, or `None` while it has
+    /// open operations.
+    pub fn seq_bound(&self, epoch: Epoch) -> Option<Seq> {
+        debug_assert!(epoch < self.current_epoch());
+        (self.open[(epoch & 1) as usize].load(SeqCst) == 0).then(|| self.highest_seq.load(SeqCst))
     }
 
-    /// Whether no operation is under way.
-    pub fn is_quiet(&self) -> bool {
+    /// Returns true if no operation is open.
+    pub fn is_idle(&self) -> bool {
         self.open.iter().all(|o| o.load(SeqCst) == 0)
     }
 
-    /// The highest number given so far.
-    pub fn highest(&self) -> Seq {
-        self.highest.load(SeqCst)
+    /// Returns the highest sequence number assigned so far.
+    pub fn highest_seq(&self) -> Seq {
+        self.highest_seq.load(SeqCst)
     }
 }

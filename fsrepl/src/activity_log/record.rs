@@ -1,24 +1,26 @@
-//! The dirty log's bytes: sealed blocks, records, superblocks, and rebuilding the marks from them.
+//! The on-disk format of the activity log: checksummed blocks, records and superblocks, and
+//! recovery of the dirty regions from them.
 //!
-//! A block is 4 KiB and made of 512-byte sectors that carry number and digest each. A power cut in
-//! the middle of a write leaves whole sectors, old and new ones; anything else is damage. This is
-//! what tells a torn tail, which nobody relied on, from a record that was relied on and is lost.
+//! A 4 KiB block consists of 512-byte sectors, each with a record number and a digest. A power
+//! failure during a write leaves a mix of intact old and new sectors; anything else is corruption.
+//! This distinguishes a torn tail, on which no operation relied, from the loss of a record that was
+//! reported durable.
 
-use super::key::MarkKey;
+use super::key::RegionKey;
 use super::set::SlotChange;
 use crate::id::ObjectId;
 use crate::limits;
 use std::fmt;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Bytes of a block.
+/// The size of a block in bytes.
 pub const BLOCK: usize = 4096;
 const SECTOR: usize = 512;
 const SECTORS: usize = BLOCK / SECTOR;
 const SECTOR_DATA: usize = SECTOR - 16;
 const DATA: usize = SECTORS * SECTOR_DATA;
 
-/// A block as the disk wants it: aligned for O_DIRECT.
+/// A block, aligned for `O_DIRECT`.
 #[derive(Clone, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(4096))]
 pub struct Block(pub [u8; BLOCK]);
@@ -29,22 +31,22 @@ impl Default for Block {
     }
 }
 
-/// What names a log, so that blocks of another one are not taken for its own.
+/// The key for sector digests. It is specific to one log, so blocks of another log fail validation.
 #[derive(Clone)]
-pub struct LogStamp([u8; 32]);
+pub struct DigestKey([u8; 32]);
 
-impl LogStamp {
-    /// The seal of the log with this id.
-    pub fn of(log: uuid::Uuid) -> LogStamp {
-        LogStamp(blake3::derive_key(
+impl DigestKey {
+    /// Derives the key for the records of the log with this ID.
+    pub fn for_log(log: uuid::Uuid) -> DigestKey {
+        DigestKey(blake3::derive_key(
             "understudy dirty log records 1",
             log.as_bytes(),
         ))
     }
 
-    /// The seal of superblocks, which name the log.
-    pub fn superblock() -> LogStamp {
-        LogStamp(blake3::derive_key("understudy dirty log superblock 1", &[]))
+    /// Derives the fixed key for superblocks, which contain the log's ID.
+    pub fn for_superblock() -> DigestKey {
+        DigestKey(blake3::derive_key("understudy dirty log superblock 1", &[]))
     }
 
     fn digest(&self, position: u64, sector: usize, bytes: &[u8]) -> [u8; 8] {
@@ -58,7 +60,7 @@ impl LogStamp {
         short
     }
 
-    fn close(&self, position: u64, number: u64, data: &[u8; DATA]) -> Block {
+    fn encode_block(&self, position: u64, number: u64, data: &[u8; DATA]) -> Block {
         let mut block = Block::default();
         for (i, sector) in block.0.chunks_exact_mut(SECTOR).enumerate() {
             let (bytes, digest) = sector.split_at_mut(SECTOR - 8);
@@ -69,106 +71,116 @@ impl LogStamp {
         block
     }
 
-    fn open(&self, position: u64, block: &Block) -> Opened {
+    fn decode_block(&self, position: u64, block: &Block) -> DecodedBlock {
         let mut data = Box::new([0; DATA]);
         let mut numbers = [0; SECTORS];
         for (i, sector) in block.0.chunks_exact(SECTOR).enumerate() {
             let (bytes, digest) = sector.split_at(SECTOR - 8);
             if digest != self.digest(position, i, bytes) {
-                return Opened::Damaged;
+                return DecodedBlock::Damaged;
             }
             data[i * SECTOR_DATA..][..SECTOR_DATA].copy_from_slice(&bytes[..SECTOR_DATA]);
             numbers[i] = u64_at(bytes, SECTOR_DATA);
         }
         if numbers.iter().all(|number| *number == numbers[0]) {
-            Opened::Whole(numbers[0], data)
+            DecodedBlock::Intact(numbers[0], data)
         } else {
-            Opened::Torn(numbers)
+            DecodedBlock::Torn(numbers)
         }
     }
 }
 
-enum Opened {
-    Whole(u64, Box<[u8; DATA]>),
-    /// Sectors of several writes, with the number of each.
+enum DecodedBlock {
+    Intact(u64, Box<[u8; DATA]>),
+    /// The sectors come from different writes. Contains the number stored in each sector.
     Torn([u64; SECTORS]),
     Damaged,
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]))
 }
 
-fn put(data: &mut [u8], at: &mut usize, bytes: &[u8]) {
-    data[*at..*at + bytes.len()].copy_from_slice(bytes);
-    *at += bytes.len();
+fn put(data: &mut [u8], offset: &mut usize, bytes: &[u8]) {
+    data[*offset..*offset + bytes.len()].copy_from_slice(bytes);
+    *offset += bytes.len();
 }
 
-/// Changes in one record.
-pub const CHANGES: usize = 64;
-/// Slots whose content each record repeats.
-pub const CONTEXT: usize = 160;
+/// The maximum number of slot changes in one record.
+pub const MAX_CHANGES: usize = 64;
+/// The maximum number of slots whose content a record repeats.
+pub const MAX_CONTEXT_SLOTS: usize = 160;
 const HEADER: usize = 48;
-const _: () = assert!(HEADER + CHANGES * 20 + CONTEXT * 16 <= DATA);
+const _: () = assert!(HEADER + MAX_CHANGES * 20 + MAX_CONTEXT_SLOTS * 16 <= DATA);
 
 const FLAG_CLEAN: u32 = 1;
 const FLAG_RESET: u32 = 2;
 
-/// Bits of a sector's number that hold the record's; above them is the attempt.
+/// The number of low bits of a sector's number that hold the record number. The remaining bits hold
+/// the attempt.
 const NUMBER_BITS: u32 = 48;
-const NUMBER: u64 = (1 << NUMBER_BITS) - 1;
+const NUMBER_MASK: u64 = (1 << NUMBER_BITS) - 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingRecord {
-    /// Its number; records are numbered from 1 without gaps.
+    /// The record number. Records are numbered consecutively.
     pub number: u64,
-    /// Tells it from a record of the same number that could not be written, and may be there in part.
+    /// Distinguishes this record from one with the same number whose write failed and may be partly
+    /// on disk.
     pub attempt: u16,
-    /// The first record of the same write.
+    /// The number of the first record of the same write.
     pub first: u64,
-    /// Objects above are dirty by definition.
-    pub floor: ObjectId,
-    /// The activity log was closed after this record.
+    /// The ID high-water mark. Objects above it are implicitly dirty.
+    pub high_water: ObjectId,
+    /// True if the activity log was closed after this record.
     pub clean: bool,
-    /// All slots are free before the changes apply.
+    /// True if all slots are freed before `changes` is applied.
     pub reset: bool,
     /// Slot changes, in order.
     pub changes: Vec<SlotChange>,
-    /// The first slot repeated.
-    pub from: u32,
-    /// Contents of the slots from there on, after the changes.
-    pub context: Vec<MarkKey>,
+    /// The index of the first slot in `context`.
+    pub context_start: u32,
+    /// The contents of consecutive slots from `context_start`, after `changes` is applied.
+    pub context: Vec<RegionKey>,
 }
 
 impl RingRecord {
-    /// The block for this record.
-    pub fn encode(&self, seal: &LogStamp, ring: u64) -> Block {
-        assert!(self.changes.len() <= CHANGES && self.context.len() <= CONTEXT);
+    /// Encodes the record for a ring of `ring` blocks.
+    pub fn encode(&self, digest_key: &DigestKey, ring: u64) -> Block {
+        assert!(self.changes.len() <= MAX_CHANGES && self.context.len() <= MAX_CONTEXT_SLOTS);
         let mut data = [0; DATA];
-        let at = &mut 0;
+        let offset = &mut 0;
         let flags = (u32::from(self.clean) * FLAG_CLEAN) | (u32::from(self.reset) * FLAG_RESET);
-        put(&mut data, at, &self.number.to_le_bytes());
-        put(&mut data, at, &self.first.to_le_bytes());
-        put(&mut data, at, &self.floor.0.to_le_bytes());
-        put(&mut data, at, &flags.to_le_bytes());
-        put(&mut data, at, &(self.changes.len() as u32).to_le_bytes());
-        put(&mut data, at, &self.from.to_le_bytes());
-        put(&mut data, at, &(self.context.len() as u32).to_le_bytes());
-        *at = HEADER;
+        put(&mut data, offset, &self.number.to_le_bytes());
+        put(&mut data, offset, &self.first.to_le_bytes());
+        put(&mut data, offset, &self.high_water.0.to_le_bytes());
+        put(&mut data, offset, &flags.to_le_bytes());
+        put(
+            &mut data,
+            offset,
+            &(self.changes.len() as u32).to_le_bytes(),
+        );
+        put(&mut data, offset, &self.context_start.to_le_bytes());
+        put(
+            &mut data,
+            offset,
+            &(self.context.len() as u32).to_le_bytes(),
+        );
+        *offset = HEADER;
         for change in &self.changes {
-            put(&mut data, at, &change.slot.to_le_bytes());
-            put(&mut data, at, &change.key.base.to_le_bytes());
-            put(&mut data, at, &change.key.tail.to_le_bytes());
+            put(&mut data, offset, &change.slot.to_le_bytes());
+            put(&mut data, offset, &change.key.base.to_le_bytes());
+            put(&mut data, offset, &change.key.tail.to_le_bytes());
         }
         for key in &self.context {
-            put(&mut data, at, &key.base.to_le_bytes());
-            put(&mut data, at, &key.tail.to_le_bytes());
+            put(&mut data, offset, &key.base.to_le_bytes());
+            put(&mut data, offset, &key.tail.to_le_bytes());
         }
-        seal.close(
+        digest_key.encode_block(
             self.number % ring,
             self.number | u64::from(self.attempt) << NUMBER_BITS,
             &data,
@@ -177,84 +189,88 @@ impl RingRecord {
 
     fn decode(stamp: u64, data: &[u8; DATA], slots: usize) -> Option<RingRecord> {
         let flags = u32_at(data, 24);
-        let (changes, from, context) = (u32_at(data, 28), u32_at(data, 32), u32_at(data, 36));
-        let fits = changes as usize <= CHANGES
-            && context as usize <= CONTEXT
-            && from as usize + context as usize <= slots;
+        let (changes, context_start, context) =
+            (u32_at(data, 28), u32_at(data, 32), u32_at(data, 36));
+        let fits = changes as usize <= MAX_CHANGES
+            && context as usize <= MAX_CONTEXT_SLOTS
+            && context_start as usize + context as usize <= slots;
         if !fits {
             return None;
         }
-        let key = |at| MarkKey::checked(u64_at(data, at), u64_at(data, at + 8));
+        let key = |offset| RegionKey::checked(u64_at(data, offset), u64_at(data, offset + 8));
         let change = |i| {
-            let at = HEADER + i * 20;
+            let offset = HEADER + i * 20;
             let change = SlotChange {
-                slot: u32_at(data, at),
-                key: key(at + 4)?,
+                slot: u32_at(data, offset),
+                key: key(offset + 4)?,
             };
             ((change.slot as usize) < slots).then_some(change)
         };
-        let after = HEADER + changes as usize * 20;
+        let context_offset = HEADER + changes as usize * 20;
         let number = u64_at(data, 0);
-        (number == stamp & NUMBER).then_some(())?;
+        (number == stamp & NUMBER_MASK).then_some(())?;
         Some(RingRecord {
             number,
             attempt: (stamp >> NUMBER_BITS) as u16,
             first: u64_at(data, 8),
-            floor: ObjectId::told(u64_at(data, 16))?,
+            high_water: ObjectId::checked(u64_at(data, 16))?,
             clean: flags & FLAG_CLEAN != 0,
             reset: flags & FLAG_RESET != 0,
             changes: (0..changes as usize).map(change).collect::<Option<_>>()?,
-            from,
+            context_start,
             context: (0..context as usize)
-                .map(|i| key(after + i * 16))
+                .map(|i| key(context_offset + i * 16))
                 .collect::<Option<_>>()?,
         })
     }
 }
 
-/// The fixed facts of a log and the replica's own note; written twice.
+/// The fixed parameters of a log and the replica's note. The file contains two copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
     pub log: uuid::Uuid,
-    /// Size of the slot table.
+    /// The size of the slot table.
     pub slots: u32,
-    /// Records in the ring.
+    /// The number of records in the ring.
     pub ring: u32,
-    /// Grows with every writing; the higher copy holds.
+    /// Incremented by every update. The copy with the higher number is authoritative.
     pub number: u64,
-    /// Bytes of the replica.
+    /// Opaque bytes stored for the replica.
     pub note: Vec<u8>,
 }
 
 const MAGIC: u64 = u64::from_le_bytes(*b"usdirty1");
 
 impl Superblock {
-    /// The block for one of the two copies.
+    /// Encodes copy 0 or copy 1 of the superblock.
     pub fn encode(&self, copy: u64) -> Block {
-        assert!(self.note.len() <= limits::JOURNAL_NOTE);
+        assert!(self.note.len() <= limits::ACTIVITY_LOG_NOTE_BYTES);
         let mut data = [0; DATA];
-        let at = &mut 0;
-        put(&mut data, at, &MAGIC.to_le_bytes());
-        put(&mut data, at, self.log.as_bytes());
-        put(&mut data, at, &self.slots.to_le_bytes());
-        put(&mut data, at, &self.ring.to_le_bytes());
-        put(&mut data, at, &(self.note.len() as u32).to_le_bytes());
-        put(&mut data, at, &self.note);
-        LogStamp::superblock().close(copy, self.number, &data)
+        let offset = &mut 0;
+        put(&mut data, offset, &MAGIC.to_le_bytes());
+        put(&mut data, offset, self.log.as_bytes());
+        put(&mut data, offset, &self.slots.to_le_bytes());
+        put(&mut data, offset, &self.ring.to_le_bytes());
+        put(&mut data, offset, &(self.note.len() as u32).to_le_bytes());
+        put(&mut data, offset, &self.note);
+        DigestKey::for_superblock().encode_block(copy, self.number, &data)
     }
 
-    /// Reads one copy.
+    /// Decodes one copy. Returns `None` if it is torn or invalid.
     pub fn decode(block: &Block, copy: u64) -> Option<Superblock> {
-        let Opened::Whole(number, data) = LogStamp::superblock().open(copy, block) else {
+        let DecodedBlock::Intact(number, data) =
+            DigestKey::for_superblock().decode_block(copy, block)
+        else {
             return None;
         };
         let (slots, ring) = (u32_at(&data[..], 24), u32_at(&data[..], 28));
         let note = u32_at(&data[..], 32) as usize;
-        let known = u64_at(&data[..], 0) == MAGIC
-            && (limits::JOURNAL_SLOTS_MIN..=limits::JOURNAL_SLOTS_MAX).contains(&(slots as usize))
+        let is_valid = u64_at(&data[..], 0) == MAGIC
+            && (limits::ACTIVITY_LOG_SLOTS_MIN..=limits::ACTIVITY_LOG_SLOTS_MAX)
+                .contains(&(slots as usize))
             && ring as usize == ring_len(slots as usize)
-            && note <= limits::JOURNAL_NOTE;
-        known.then(|| Superblock {
+            && note <= limits::ACTIVITY_LOG_NOTE_BYTES;
+        is_valid.then(|| Superblock {
             log: uuid::Uuid::from_bytes(std::array::from_fn(|i| data[8 + i])),
             slots,
             ring,
@@ -264,96 +280,105 @@ impl Superblock {
     }
 }
 
-/// Records after which every slot has been repeated.
-pub fn turn(slots: usize) -> usize {
-    slots.div_ceil(CONTEXT)
+/// Returns the number of records needed to repeat every slot once.
+pub fn records_per_cycle(slots: usize) -> usize {
+    slots.div_ceil(MAX_CONTEXT_SLOTS)
 }
 
-/// Records of a ring that holds two turns however a write is torn.
+/// Returns the number of records in a ring that retains two full cycles even after a torn write.
 pub fn ring_len(slots: usize) -> usize {
-    (2 * turn(slots) + 2 * limits::JOURNAL_BATCH).next_power_of_two()
+    (2 * records_per_cycle(slots) + 2 * limits::ACTIVITY_LOG_BATCH).next_power_of_two()
 }
 
-/// Why the marks of a log cannot be known.
+/// The reason why the dirty regions could not be recovered from a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MarksLost {
-    /// There is no log.
+pub enum LogLoadError {
+    /// The log file does not exist.
     Missing,
-    /// The log was made for no peer yet.
+    /// The log was newly created and has not been in sync with a peer.
     New,
-    /// No readable superblock.
+    /// Neither superblock is valid.
     Superblocks,
-    /// The file has not the size its superblock says.
+    /// The file size does not match the superblock.
     Size,
-    /// A record has a broken digest, or is one that should long be overwritten.
+    /// A record has an invalid digest, or is so old that it should have been overwritten.
     Records,
-    /// The device did not give the log.
+    /// Reading the log file failed.
     Unreadable,
 }
 
-impl fmt::Display for MarksLost {
+impl fmt::Display for LogLoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            MarksLost::Missing => "the dirty log is missing",
-            MarksLost::New => "the dirty log is new",
-            MarksLost::Superblocks => "both superblocks of the dirty log are damaged",
-            MarksLost::Size => "the dirty log has the wrong size",
-            MarksLost::Records => "records of the dirty log are damaged",
-            MarksLost::Unreadable => "the dirty log cannot be read",
+            LogLoadError::Missing => "the activity log is missing",
+            LogLoadError::New => "the activity log is new",
+            LogLoadError::Superblocks => "both superblocks of the activity log are damaged",
+            LogLoadError::Size => "the activity log has the wrong size",
+            LogLoadError::Records => "records of the activity log are damaged",
+            LogLoadError::Unreadable => "the activity log cannot be read",
         })
     }
 }
 
-/// The state a ring holds.
+/// The state recovered from a ring.
 #[derive(Debug)]
-pub struct Rebuilt {
-    /// Contents of all slots.
-    pub slots: Vec<MarkKey>,
-    /// Objects above are dirty by definition.
-    pub floor: ObjectId,
-    /// The activity log had been closed.
+pub struct RebuiltState {
+    /// The contents of all slots.
+    pub slots: Vec<RegionKey>,
+    /// The ID high-water mark. Objects above it are implicitly dirty.
+    pub high_water: ObjectId,
+    /// True if the activity log was closed cleanly.
     pub clean: bool,
 }
 
-/// Rebuilds the state as of the last whole write. Only the newest write may be incomplete: it was
-/// never acknowledged. Everything else must be there.
-pub fn rebuild(blocks: &[Block], seal: &LogStamp, slots: usize) -> Result<Rebuilt, MarksLost> {
+/// Rebuilds the state as of the last complete write. Only the newest write may be incomplete,
+/// because it was never acknowledged. Any other missing record is an error.
+pub fn rebuild(
+    blocks: &[Block],
+    digest_key: &DigestKey,
+    slots: usize,
+) -> Result<RebuiltState, LogLoadError> {
     let ring = blocks.len() as u64;
     let mut records = vec![None; blocks.len()];
     let mut torn = Vec::new();
     for (i, block) in blocks.iter().enumerate() {
-        match seal.open(i as u64, block) {
-            Opened::Whole(stamp, data) => {
+        match digest_key.decode_block(i as u64, block) {
+            DecodedBlock::Intact(stamp, data) => {
                 records[i] =
-                    Some(RingRecord::decode(stamp, &data, slots).ok_or(MarksLost::Records)?)
+                    Some(RingRecord::decode(stamp, &data, slots).ok_or(LogLoadError::Records)?)
             }
-            Opened::Torn(stamps) => {
-                let numbers = stamps.map(|stamp| stamp & NUMBER);
+            DecodedBlock::Torn(stamps) => {
+                let numbers = stamps.map(|stamp| stamp & NUMBER_MASK);
                 let high = numbers.into_iter().max().unwrap_or(0);
-                // Old sectors are a turn of the ring older; those of an attempt that failed have the same number.
+                // Old sectors are exactly one ring length older. Sectors from a failed attempt have
+                // the same number.
                 if numbers.into_iter().any(|n| n != high && n + ring != high) {
-                    return Err(MarksLost::Records);
+                    return Err(LogLoadError::Records);
                 }
                 torn.push(high);
             }
-            Opened::Damaged => return Err(MarksLost::Records),
+            DecodedBlock::Damaged => return Err(LogLoadError::Records),
         }
     }
     let last = records
         .iter()
         .flatten()
         .max_by_key(|r| r.number)
-        .ok_or(MarksLost::Records)?;
+        .ok_or(LogLoadError::Records)?;
     let (newest, first) = (last.number, last.first);
-    if first > newest || newest - first >= limits::JOURNAL_BATCH as u64 || newest + 1 < 2 * ring {
-        return Err(MarksLost::Records);
+    if first > newest
+        || newest - first >= limits::ACTIVITY_LOG_BATCH as u64
+        || newest + 1 < 2 * ring
+    {
+        return Err(LogLoadError::Records);
     }
-    // Torn are blocks of the newest write, or of the one after it if none of its blocks is whole.
+    // A torn block must belong to the newest write, or to the following one if none of that write's
+    // blocks is intact.
     if torn
         .iter()
-        .any(|n| *n < first || *n >= first + 2 * limits::JOURNAL_BATCH as u64)
+        .any(|n| *n < first || *n >= first + 2 * limits::ACTIVITY_LOG_BATCH as u64)
     {
-        return Err(MarksLost::Records);
+        return Err(LogLoadError::Records);
     }
     let record = |number: u64| {
         records[(number % ring) as usize]
@@ -362,37 +387,39 @@ pub fn rebuild(blocks: &[Block], seal: &LogStamp, slots: usize) -> Result<Rebuil
     };
     let oldest = newest + 1 - ring;
     if (oldest..first).any(|n| record(n).is_none() && !torn.contains(&(n + ring))) {
-        return Err(MarksLost::Records);
+        return Err(LogLoadError::Records);
     }
-    // What an earlier attempt left of the same write does not go together with what this one adds.
-    let part = |number: u64| record(number).is_some_and(|r| r.attempt == last.attempt);
+    // Records left by an earlier attempt at the same write must not be combined with those of the
+    // latest attempt.
+    let in_last_attempt = |number: u64| record(number).is_some_and(|r| r.attempt == last.attempt);
     let end = (first..=newest)
-        .find(|n| !part(*n))
+        .find(|n| !in_last_attempt(*n))
         .map_or(newest, |gap| gap - 1);
-    let start = end + 1 - 2 * turn(slots) as u64;
+    let start = end + 1 - 2 * records_per_cycle(slots) as u64;
     let run = (start..=end)
-        .map(|n| record(n).ok_or(MarksLost::Records))
+        .map(|n| record(n).ok_or(LogLoadError::Records))
         .collect::<Result<Vec<_>, _>>()?;
     Ok(replay(&run, slots, end == newest && torn.is_empty()))
 }
 
-fn replay(run: &[&RingRecord], slots: usize, whole: bool) -> Rebuilt {
-    let mut state = Rebuilt {
-        slots: vec![MarkKey::FREE; slots],
-        floor: ObjectId(0),
+fn replay(records: &[&RingRecord], slots: usize, is_complete: bool) -> RebuiltState {
+    let mut state = RebuiltState {
+        slots: vec![RegionKey::FREE; slots],
+        high_water: ObjectId(0),
         clean: false,
     };
-    for record in run {
+    for record in records {
         if record.reset {
-            state.slots.fill(MarkKey::FREE);
+            state.slots.fill(RegionKey::FREE);
         }
         for change in &record.changes {
             state.slots[change.slot as usize] = change.key;
         }
-        let from = record.from as usize;
-        state.slots[from..from + record.context.len()].copy_from_slice(&record.context);
-        state.floor = record.floor;
-        state.clean = record.clean && whole;
+        let context_start = record.context_start as usize;
+        state.slots[context_start..context_start + record.context.len()]
+            .copy_from_slice(&record.context);
+        state.high_water = record.high_water;
+        state.clean = record.clean && is_complete;
     }
     state
 }

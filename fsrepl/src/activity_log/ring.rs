@@ -1,12 +1,13 @@
-//! The log file: block 0 is superblock A, then the ring, then superblock B.
+//! The log file, which consists of superblock A, the ring of records, and superblock B.
 //!
-//! It is written in full before it is used, and later only overwritten, so that a write changes no
-//! metadata: with O_DIRECT and RWF_DSYNC nothing but the record itself goes to the device, while an
-//! ordinary fsync would flush what everybody else wrote to the same file system.
+//! The file is written in full before use and only overwritten afterwards, so a write changes no
+//! metadata. With `O_DIRECT` and `RWF_DSYNC`, only the record itself goes to the device. An
+//! ordinary `fsync` would also flush other writers' data on the same file system.
 
-use super::key::MarkKey;
+use super::key::RegionKey;
 use super::record::{
-    BLOCK, Block, CHANGES, CONTEXT, LogStamp, MarksLost, Rebuilt, RingRecord, Superblock,
+    BLOCK, Block, DigestKey, LogLoadError, MAX_CHANGES, MAX_CONTEXT_SLOTS, RebuiltState,
+    RingRecord, Superblock,
 };
 use super::record::{rebuild, ring_len};
 use super::set::SlotChange;
@@ -19,48 +20,53 @@ use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use zerocopy::IntoBytes;
 
-/// Where blocks go. Returning `Ok` means that they survive a power cut.
+/// The storage for log blocks. A write that returns `Ok` survives a power failure.
 pub trait Disk: Send {
-    /// Overwrites blocks that exist, from this one on.
+    /// Overwrites existing blocks, starting at block index `first`.
     fn write(&mut self, first: u64, blocks: &[Block]) -> io::Result<()>;
 }
 
-const NAME: &str = "dirty-log";
-const NEW: &str = "dirty-log.new";
+const FILE_NAME: &str = "dirty-log";
+const TEMP_FILE_NAME: &str = "dirty-log.new";
 
 struct LogFile {
     file: OwnedFd,
-    /// RWF_DSYNC works; otherwise an fdatasync follows each write.
+    /// True if `RWF_DSYNC` is supported. Otherwise `fdatasync` follows each write.
     dsync: bool,
 }
 
 impl Disk for LogFile {
     fn write(&mut self, first: u64, blocks: &[Block]) -> io::Result<()> {
-        let at = first * BLOCK as u64;
+        let offset = first * BLOCK as u64;
         if self.dsync {
-            match write_at(&self.file, blocks, at, ReadWriteFlags::DSYNC) {
+            match write_at(&self.file, blocks, offset, ReadWriteFlags::DSYNC) {
                 Err(Errno::OPNOTSUPP) => {
                     tracing::warn!(
-                        "no synchronous writes on this file system: the dirty log uses fdatasync"
+                        "the file system does not support synchronous writes: the activity log uses fdatasync"
                     );
                     self.dsync = false;
                 }
                 done => return Ok(done?),
             }
         }
-        write_at(&self.file, blocks, at, ReadWriteFlags::empty())?;
+        write_at(&self.file, blocks, offset, ReadWriteFlags::empty())?;
         Ok(rustix::fs::fdatasync(&self.file)?)
     }
 }
 
-fn write_at(file: &OwnedFd, blocks: &[Block], at: u64, flags: ReadWriteFlags) -> Result<(), Errno> {
+fn write_at(
+    file: &OwnedFd,
+    blocks: &[Block],
+    offset: u64,
+    flags: ReadWriteFlags,
+) -> Result<(), Errno> {
     let bytes = blocks.as_bytes();
     let mut done = 0;
     while done < bytes.len() {
         match rustix::io::pwritev2(
             file,
             &[IoSlice::new(&bytes[done..])],
-            at + done as u64,
+            offset + done as u64,
             flags,
         ) {
             Ok(0) => return Err(Errno::IO),
@@ -72,47 +78,49 @@ fn write_at(file: &OwnedFd, blocks: &[Block], at: u64, flags: ReadWriteFlags) ->
     Ok(())
 }
 
-/// The directory that holds the log, in the calls between which a power cut can fall. What is not flushed
-/// may be lost or there in part; a test puts a place there that makes sure of it.
+/// The directory that contains the log. Each method is one step, and a power failure can occur
+/// between any two. Unflushed changes may then be lost entirely or in part, which the test
+/// implementation simulates.
 pub trait LogDirectory {
-    /// A file that is being made.
+    /// A file that is being created.
     type File;
-    /// Everything in file `name`, which must be a whole number of blocks and at most `most`.
-    fn read(&self, name: &str, most: usize) -> Result<Vec<Block>, MarksLost>;
-    /// Makes or empties file `name` and writes this into it.
+    /// Reads all of file `name`, whose size must be a whole number of blocks and at most
+    /// `max_blocks`.
+    fn read(&self, name: &str, max_blocks: usize) -> Result<Vec<Block>, LogLoadError>;
+    /// Creates or truncates file `name` and writes `blocks` to it.
     fn create(&self, name: &str, blocks: &[Block]) -> io::Result<Self::File>;
-    /// The file's content is durable.
+    /// Makes the file's content durable.
     fn flush(&self, file: &Self::File) -> io::Result<()>;
     /// Opens the file for writes that are durable when they return.
     fn open(&self, name: &str) -> io::Result<Box<dyn Disk>>;
-    /// Gives a file the name of another one, which is gone then.
+    /// Renames a file, replacing any file named `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a file, if there is one.
+    /// Removes a file if it exists.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// The names are durable.
-    fn flush_names(&self) -> io::Result<()>;
+    /// Makes the directory entries durable.
+    fn flush_directory(&self) -> io::Result<()>;
 }
 
-/// A directory of the file system.
+/// A [`LogDirectory`] on a real file system.
 pub struct DiskDirectory<D>(pub D);
 
 impl<D: AsFd> LogDirectory for DiskDirectory<D> {
     type File = File;
 
-    fn read(&self, name: &str, most: usize) -> Result<Vec<Block>, MarksLost> {
+    fn read(&self, name: &str, max_blocks: usize) -> Result<Vec<Block>, LogLoadError> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         let file = match rustix::fs::openat(&self.0, name, flags, Mode::empty()) {
-            Err(Errno::NOENT) => return Err(MarksLost::Missing),
-            file => File::from(file.map_err(|_| MarksLost::Unreadable)?),
+            Err(Errno::NOENT) => return Err(LogLoadError::Missing),
+            file => File::from(file.map_err(|_| LogLoadError::Unreadable)?),
         };
-        let size = file.metadata().map_err(|_| MarksLost::Unreadable)?.len() as usize;
-        if size > most * BLOCK || !size.is_multiple_of(BLOCK) {
-            return Err(MarksLost::Size);
+        let size = file.metadata().map_err(|_| LogLoadError::Unreadable)?.len() as usize;
+        if size > max_blocks * BLOCK || !size.is_multiple_of(BLOCK) {
+            return Err(LogLoadError::Size);
         }
         let mut blocks = vec![Block::default(); size / BLOCK];
         (&file)
             .read_exact(blocks.as_mut_bytes())
-            .map_err(|_| MarksLost::Unreadable)?;
+            .map_err(|_| LogLoadError::Unreadable)?;
         Ok(blocks)
     }
 
@@ -138,7 +146,7 @@ impl<D: AsFd> LogDirectory for DiskDirectory<D> {
         let file = match rustix::fs::openat(&self.0, name, flags | OFlags::DIRECT, Mode::empty()) {
             Err(Errno::INVAL) => {
                 tracing::warn!(
-                    "no direct writes on this file system: the dirty log goes through the page cache"
+                    "the file system does not support direct I/O: the activity log uses the page cache"
                 );
                 rustix::fs::openat(&self.0, name, flags, Mode::empty())?
             }
@@ -154,54 +162,58 @@ impl<D: AsFd> LogDirectory for DiskDirectory<D> {
     fn remove(&self, name: &str) -> io::Result<()> {
         match rustix::fs::unlinkat(&self.0, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
-            Err(why) => Err(why.into()),
+            Err(err) => Err(err.into()),
         }
     }
 
-    fn flush_names(&self) -> io::Result<()> {
+    fn flush_directory(&self) -> io::Result<()> {
         Ok(rustix::fs::fsync(&self.0)?)
     }
 }
 
-/// Reads the log in `place`: its superblock, and its state unless that is lost.
-pub fn load(place: &impl LogDirectory) -> Result<(Superblock, Rebuilt), MarksLost> {
-    parse(&place.read(NAME, ring_len(limits::JOURNAL_SLOTS_MAX) + 2)?)
+/// Reads the log in `dir` and returns its superblock and recovered state.
+pub fn load(dir: &impl LogDirectory) -> Result<(Superblock, RebuiltState), LogLoadError> {
+    parse(&dir.read(FILE_NAME, ring_len(limits::ACTIVITY_LOG_SLOTS_MAX) + 2)?)
 }
 
-/// The same for blocks in memory.
-pub fn parse(blocks: &[Block]) -> Result<(Superblock, Rebuilt), MarksLost> {
+/// Like [`load`], for blocks in memory.
+pub fn parse(blocks: &[Block]) -> Result<(Superblock, RebuiltState), LogLoadError> {
     let (Some((a, rest)), true) = (blocks.split_first(), blocks.len() >= 3) else {
-        return Err(MarksLost::Size);
+        return Err(LogLoadError::Size);
     };
     let copies = [
         Superblock::decode(a, 0),
         rest.last().and_then(|b| Superblock::decode(b, 1)),
     ];
-    let found = copies
+    let superblock = copies
         .into_iter()
         .flatten()
         .max_by_key(|s| s.number)
-        .ok_or(MarksLost::Superblocks)?;
+        .ok_or(LogLoadError::Superblocks)?;
     let ring = &rest[..rest.len() - 1];
-    if ring.len() != found.ring as usize {
-        return Err(MarksLost::Size);
+    if ring.len() != superblock.ring as usize {
+        return Err(LogLoadError::Size);
     }
-    let state = rebuild(ring, &LogStamp::of(found.log), found.slots as usize)?;
-    Ok((found, state))
+    let state = rebuild(
+        ring,
+        &DigestKey::for_log(superblock.log),
+        superblock.slots as usize,
+    )?;
+    Ok((superblock, state))
 }
 
-/// Writes a new log with this content and puts it in the place of the old one, atomically: blocks
-/// that an earlier incarnation left half-written cannot be met again.
-pub fn replace(place: &impl LogDirectory, log: &mut RingLog) -> io::Result<()> {
-    let blocks = log.fill();
-    let disk = match make(place, &blocks) {
-        Err(why)
+/// Writes `log` to a new file and atomically replaces the old one, so that torn blocks from an
+/// earlier run cannot reappear.
+pub fn replace(dir: &impl LogDirectory, log: &mut RingLog) -> io::Result<()> {
+    let blocks = log.initial_blocks();
+    let disk = match create_and_rename(dir, &blocks) {
+        Err(err)
             if matches!(
-                why.kind(),
+                err.kind(),
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
             ) =>
         {
-            write_over(place, &blocks, why)?
+            overwrite_in_place(dir, &blocks, err)?
         }
         other => other?,
     };
@@ -209,57 +221,58 @@ pub fn replace(place: &impl LogDirectory, log: &mut RingLog) -> io::Result<()> {
     Ok(())
 }
 
-fn make(place: &impl LogDirectory, blocks: &[Block]) -> io::Result<Box<dyn Disk>> {
+fn create_and_rename(dir: &impl LogDirectory, blocks: &[Block]) -> io::Result<Box<dyn Disk>> {
     crate::faults::step("log-create")?;
-    let file = place.create(NEW, blocks)?;
-    place.flush(&file)?;
-    let disk = place.open(NEW)?;
+    let file = dir.create(TEMP_FILE_NAME, blocks)?;
+    dir.flush(&file)?;
+    let disk = dir.open(TEMP_FILE_NAME)?;
     crate::faults::step("log-rename")?;
-    place.rename(NEW, NAME)?;
-    place.flush_names()?;
+    dir.rename(TEMP_FILE_NAME, FILE_NAME)?;
+    dir.flush_directory()?;
     Ok(disk)
 }
 
-/// On a full disk only the old log has room: a node must be able to return, or nobody makes any. A power cut in the middle
-/// leaves the old log, or what is taken for damage.
-fn write_over(
-    place: &impl LogDirectory,
+/// Overwrites the existing log when the disk has no space for a new file. A node with a full disk
+/// must be able to start, or space could never be freed. A power failure during the write leaves
+/// either the old log or one that is detected as damaged.
+fn overwrite_in_place(
+    dir: &impl LogDirectory,
     blocks: &[Block],
-    full: io::Error,
+    no_space_err: io::Error,
 ) -> io::Result<Box<dyn Disk>> {
-    place.remove(NEW)?;
-    if !place
-        .read(NAME, blocks.len())
+    dir.remove(TEMP_FILE_NAME)?;
+    if !dir
+        .read(FILE_NAME, blocks.len())
         .is_ok_and(|old| old.len() == blocks.len())
     {
-        return Err(full);
+        return Err(no_space_err);
     }
-    tracing::warn!("the disk is full: the dirty log is written over the old one");
-    let mut disk = place.open(NAME)?;
+    tracing::warn!("the disk is full: overwriting the existing activity log in place");
+    let mut disk = dir.open(FILE_NAME)?;
     disk.write(0, blocks)?;
-    // The old one may have got the name just before.
-    place.flush_names()?;
+    // The rename that installed the old log may not be durable yet.
+    dir.flush_directory()?;
     Ok(disk)
 }
 
-/// What is on the disk, and the end where records are appended. One thread at a time.
+/// The writer of the ring, with a copy of the on-disk state. It is used by one thread at a time.
 pub struct RingLog {
     disk: Option<Box<dyn Disk>>,
-    seal: LogStamp,
+    digest_key: DigestKey,
     superblock: Superblock,
-    /// The slots as the records written so far leave them: the context of a record must not run
-    /// ahead of the changes before it.
-    image: Vec<MarkKey>,
-    floor: ObjectId,
-    next: u64,
-    /// Writes that failed; see [`RingRecord::attempt`].
+    /// The slot contents after the records written so far. A record's context must not include
+    /// changes that have not been written yet.
+    image: Vec<RegionKey>,
+    high_water: ObjectId,
+    next_number: u64,
+    /// The number of failed writes; see [`RingRecord::attempt`].
     attempt: u16,
     cursor: usize,
 }
 
 impl RingLog {
-    /// A log with this content, not written yet.
-    pub fn new(image: Vec<MarkKey>, floor: ObjectId, note: Vec<u8>) -> RingLog {
+    /// Creates a log with this content in memory. Nothing is written yet.
+    pub fn new(image: Vec<RegionKey>, high_water: ObjectId, note: Vec<u8>) -> RingLog {
         let log = uuid::Uuid::new_v4();
         let (slots, ring) = (image.len() as u32, ring_len(image.len()) as u32);
         let superblock = Superblock {
@@ -271,46 +284,46 @@ impl RingLog {
         };
         RingLog {
             disk: None,
-            seal: LogStamp::of(log),
+            digest_key: DigestKey::for_log(log),
             superblock,
             image,
-            floor,
-            next: 1,
+            high_water,
+            next_number: 1,
             attempt: 0,
             cursor: 0,
         }
     }
 
-    /// Every block of the log, in the order of the file: enough records to fill the ring.
-    pub fn fill(&mut self) -> Vec<Block> {
+    /// Returns all blocks of a new log file in order, with enough records to fill the ring.
+    pub fn initial_blocks(&mut self) -> Vec<Block> {
         let ring = u64::from(self.superblock.ring);
         let mut blocks = vec![Block::default(); ring as usize + 2];
-        // Numbers from `ring` on, so that no subtraction of a turn goes below zero.
-        self.next = ring;
+        // Start numbering at `ring`, so that subtracting a ring length cannot underflow.
+        self.next_number = ring;
         for _ in 0..ring {
-            let record = self.record(self.next, &[], Ending::Open);
-            blocks[1 + (record.number % ring) as usize] = record.encode(&self.seal, ring);
+            let record = self.next_record(self.next_number, &[], WriteKind::Append);
+            blocks[1 + (record.number % ring) as usize] = record.encode(&self.digest_key, ring);
         }
         blocks[0] = self.superblock.encode(0);
         blocks[ring as usize + 1] = self.superblock.encode(1);
         blocks
     }
 
-    /// Uses another disk than a file.
+    /// Replaces the log file with another [`Disk`].
     #[cfg(test)]
     pub fn set_disk(&mut self, disk: Box<dyn Disk>) {
         self.disk = Some(disk);
     }
 
-    /// Makes the changes and the floor durable. After an error nothing counts as written, and the
-    /// same changes must come first in the next attempt: it overwrites the same blocks.
+    /// Makes the changes and the high-water mark durable. After an error, nothing counts as
+    /// written. The next attempt overwrites the same blocks and must start with the same changes.
     pub fn append(
         &mut self,
         changes: &[SlotChange],
-        floor: ObjectId,
-        ending: Ending,
+        high_water: ObjectId,
+        kind: WriteKind,
     ) -> io::Result<()> {
-        let before = (self.next, self.cursor, self.floor);
+        let before = (self.next_number, self.cursor, self.high_water);
         let undo: Vec<_> = changes
             .iter()
             .rev()
@@ -319,16 +332,16 @@ impl RingLog {
                 key: self.image[c.slot as usize],
             })
             .collect();
-        let result = self.append_records(changes, floor, ending);
+        let result = self.append_records(changes, high_water, kind);
         if result.is_err() {
-            (self.next, self.cursor, self.floor) = before;
+            (self.next_number, self.cursor, self.high_water) = before;
             self.attempt = self.attempt.wrapping_add(1);
-            // Of several changes of a slot the oldest content is the one to return to; all of them
-            // recorded the same.
+            // If a slot changed several times, all its undo entries hold the original content, so
+            // their order does not matter.
             undo.iter()
                 .for_each(|c| self.image[c.slot as usize] = c.key);
-        } else if ending.frees_all() {
-            self.image.fill(MarkKey::FREE);
+        } else if kind.is_reset() {
+            self.image.fill(RegionKey::FREE);
         }
         result
     }
@@ -336,111 +349,114 @@ impl RingLog {
     fn append_records(
         &mut self,
         changes: &[SlotChange],
-        floor: ObjectId,
-        ending: Ending,
+        high_water: ObjectId,
+        kind: WriteKind,
     ) -> io::Result<()> {
         assert!(
-            changes.len() <= CHANGES * limits::JOURNAL_BATCH,
-            "a write of more records than allowed"
+            changes.len() <= MAX_CHANGES * limits::ACTIVITY_LOG_BATCH,
+            "too many records in one write"
         );
-        self.floor = floor;
-        let (ring, first) = (u64::from(self.superblock.ring), self.next);
-        let mut blocks = Vec::with_capacity(changes.len() / CHANGES + 1);
+        self.high_water = high_water;
+        let (ring, first) = (u64::from(self.superblock.ring), self.next_number);
+        let mut blocks = Vec::with_capacity(changes.len() / MAX_CHANGES + 1);
         let empty: [&[SlotChange]; 1] = [&[]];
         let parts: Vec<&[SlotChange]> = if changes.is_empty() {
             empty.to_vec()
         } else {
-            changes.chunks(CHANGES).collect()
+            changes.chunks(MAX_CHANGES).collect()
         };
         for part in parts {
-            blocks.push(self.record(first, part, ending).encode(&self.seal, ring));
+            blocks.push(
+                self.next_record(first, part, kind)
+                    .encode(&self.digest_key, ring),
+            );
         }
         let until_end = (ring - first % ring).min(blocks.len() as u64) as usize;
         let disk = self
             .disk
             .as_mut()
-            .expect("a log is written to after it was given a disk");
+            .expect("the log has a disk before it is written");
         if until_end < blocks.len() {
-            // Past the end of the ring: the later half first, so that a cut between leaves a gap
-            // that recovery knows from a torn write.
+            // The write wraps around the end of the ring. Write the later part first, so that a
+            // power failure between the two leaves a gap that recovery treats as a torn write.
             disk.write(1, &blocks[until_end..])?;
         }
         disk.write(1 + first % ring, &blocks[..until_end])
     }
 
-    fn record(&mut self, first: u64, changes: &[SlotChange], ending: Ending) -> RingRecord {
+    fn next_record(&mut self, first: u64, changes: &[SlotChange], kind: WriteKind) -> RingRecord {
         changes
             .iter()
             .for_each(|c| self.image[c.slot as usize] = c.key);
-        let reset = ending.frees_all();
+        let reset = kind.is_reset();
         let count = if reset {
             0
         } else {
-            CONTEXT.min(self.image.len() - self.cursor)
+            MAX_CONTEXT_SLOTS.min(self.image.len() - self.cursor)
         };
         let record = RingRecord {
-            number: self.next,
+            number: self.next_number,
             attempt: self.attempt,
             first,
-            floor: self.floor,
-            clean: ending.closes(),
+            high_water: self.high_water,
+            clean: kind.is_close(),
             reset,
             changes: changes.to_vec(),
-            from: self.cursor as u32,
+            context_start: self.cursor as u32,
             context: self.image[self.cursor..self.cursor + count].to_vec(),
         };
         self.cursor = (self.cursor + count) % self.image.len();
-        self.next += 1;
+        self.next_number += 1;
         record
     }
 
-    /// The replica's bytes.
+    /// Returns the replica's note.
     pub fn note(&self) -> &[u8] {
         &self.superblock.note
     }
 
-    /// Replaces them durably: first in one copy, then in the other.
+    /// Durably replaces the note, writing one superblock after the other.
     pub fn set_note(&mut self, note: &[u8]) -> io::Result<()> {
-        if note.len() > limits::JOURNAL_NOTE {
+        if note.len() > limits::ACTIVITY_LOG_NOTE_BYTES {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
         }
-        let next = Superblock {
+        let next_number = Superblock {
             note: note.to_vec(),
             number: self.superblock.number + 1,
             ..self.superblock.clone()
         };
-        // Whatever becomes of the writing, its number is not used for another note.
-        self.superblock.number = next.number;
+        // Never reuse this number for another note, even if the write fails.
+        self.superblock.number = next_number.number;
         let disk = self
             .disk
             .as_mut()
-            .expect("a log is written to after it was given a disk");
-        disk.write(0, &[next.encode(0)])?;
-        disk.write(1 + u64::from(next.ring), &[next.encode(1)])?;
-        self.superblock = next;
+            .expect("the log has a disk before it is written");
+        disk.write(0, &[next_number.encode(0)])?;
+        disk.write(1 + u64::from(next_number.ring), &[next_number.encode(1)])?;
+        self.superblock = next_number;
         Ok(())
     }
 }
 
-/// What a write says about the time after it.
+/// The state of the log after a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ending {
-    /// More may come.
-    Open,
-    /// Closed, the marks stay.
-    Kept,
-    /// Closed, and nothing is marked.
-    Clean,
-    /// Nothing is marked, and more may come.
-    Equal,
+pub enum WriteKind {
+    /// The log stays open and keeps its regions.
+    Append,
+    /// The log is closed and keeps its regions.
+    CloseDirty,
+    /// The log is closed and all regions are cleared.
+    CloseClean,
+    /// The log stays open and all regions are cleared.
+    Reset,
 }
 
-impl Ending {
-    fn closes(self) -> bool {
-        matches!(self, Ending::Kept | Ending::Clean)
+impl WriteKind {
+    fn is_close(self) -> bool {
+        matches!(self, WriteKind::CloseDirty | WriteKind::CloseClean)
     }
 
-    fn frees_all(self) -> bool {
-        matches!(self, Ending::Clean | Ending::Equal)
+    fn is_reset(self) -> bool {
+        matches!(self, WriteKind::CloseClean | WriteKind::Reset)
     }
 }

@@ -1,190 +1,198 @@
-//! The marks themselves: a bounded table of slots, and every decision about it. No I/O, no threads.
+//! The bounded table of dirty regions and its allocation policy. This module has no I/O and no
+//! threads.
 //!
-//! A mark is made by giving it a slot; slots change on disk in the order in which they change here
-//! ([`SlotChange`]), so a prefix of the changes is always a state in which no mark is missing. When the
-//! table is full, idle slots behind the stable watermark are taken; where there are none, marks are
-//! coarsened: the covering mark is placed first, what it covers is freed after it.
+//! A region is marked by assigning it a slot. Slot changes ([`SlotChange`]) reach the disk in the
+//! order in which they are made here, so no prefix of them lacks a required region. When the table
+//! is full, idle slots whose uses are all stable are evicted. If there are none, regions are
+//! coarsened: the covering region is stored first, and the regions that it covers are freed
+//! afterwards.
 //!
-//! "When was this used" is counted in epochs (see `flight`), because an operation marks before it
-//! has a sequence number.
+//! The last use of a region is measured in epochs (see `open_ops`), because an operation marks its
+//! regions before it has a sequence number.
 
-use super::key::{Aspect, Level, MarkKey};
+use super::key::{Aspect, Level, RegionKey};
 use crate::id::ObjectId;
 use crate::limits;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::VecDeque;
 
-/// A span of time between two cuts; see `flight`.
+/// The number of an interval between two checkpoints; see `open_ops`.
 pub type Epoch = u64;
 
-/// Number of a change since the activity log was opened; a mark is durable when its change is written.
+/// The number of a slot change, counted since the activity log was opened. A region is durable once
+/// its change is written.
 pub type Ticket = u64;
 
-/// One slot gets another content.
+/// A change to the content of one slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SlotChange {
     pub slot: u32,
-    /// What it holds from now on; [`MarkKey::FREE`] when nothing.
-    pub key: MarkKey,
+    /// The new content, or [`RegionKey::FREE`] if the slot is freed.
+    pub key: RegionKey,
 }
 
-/// The mark an operation leans on.
+/// The region on which an operation relies.
 #[derive(Clone, Copy, Debug)]
-pub struct Marked {
-    /// The mark itself, perhaps a coarser one than was asked for.
-    pub key: MarkKey,
-    /// The change that makes it durable.
+pub struct MarkedRegion {
+    /// The region's key, which may be coarser than the requested one.
+    pub key: RegionKey,
+    /// The change that makes the region durable.
     pub ticket: Ticket,
-    /// Its last use.
-    pub last: Epoch,
+    /// The epoch of the region's last use.
+    pub last_used: Epoch,
 }
 
-/// The index of hot marks that operations consult without coming here.
-pub trait Hot {
-    /// Withdraws a mark; returns the last epoch in which it was hit, if it was there.
-    fn take(&mut self, key: MarkKey) -> Option<Epoch>;
-    /// Withdraws a mark unless it was hit after `behind`; false when it was.
-    fn take_idle(&mut self, key: MarkKey, behind: Epoch) -> bool;
+/// The index of active regions, which operations consult without locking the table.
+pub trait ActiveRegions {
+    /// Removes a region and returns the epoch of its last hit, or `None` if it was not active.
+    fn take(&mut self, key: RegionKey) -> Option<Epoch>;
+    /// Removes a region unless it was hit after `stable_epoch`. Returns false if it was.
+    fn take_idle(&mut self, key: RegionKey, stable_epoch: Epoch) -> bool;
 }
 
 #[derive(Clone, Copy)]
 struct Slot {
-    key: MarkKey,
-    /// Last use known here; hits on a hot mark are known to the index only.
-    last: Epoch,
-    /// The change that put the key here.
+    key: RegionKey,
+    /// The last use recorded in the table. Hits on an active region are recorded only in the index.
+    last_used: Epoch,
+    /// The change that stored the key in this slot.
     ticket: Ticket,
-    /// Covers nothing new, and is freed as soon as its uses are stable.
+    /// True if the region covers no new operations and is freed as soon as its uses are stable.
     retiring: bool,
 }
 
 const EMPTY: Slot = Slot {
-    key: MarkKey::FREE,
-    last: 0,
+    key: RegionKey::FREE,
+    last_used: 0,
     ticket: 0,
     retiring: false,
 };
 
-/// The table.
-pub struct Set {
+/// The table of slots.
+pub struct SlotTable {
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// Marks that new operations may lean on.
-    at: FxHashMap<MarkKey, u32>,
-    retiring: FxHashMap<MarkKey, u32>,
-    /// Changes not yet handed to the disk.
+    /// The slots of the regions on which new operations may rely.
+    slot_by_key: FxHashMap<RegionKey, u32>,
+    retiring: FxHashMap<RegionKey, u32>,
+    /// Changes that have not been submitted to the disk.
     queue: VecDeque<SlotChange>,
-    made: Ticket,
-    hand: usize,
-    /// A full turn found nothing idle behind this epoch; no use looking before it moves.
-    barren: Option<Epoch>,
-    /// Marks made since the last cut, and those of them below each group or region.
-    cold: u32,
-    recent: FxHashMap<MarkKey, u32>,
-    /// The last object of which the first extent was marked, and how many in a row came shortly behind the one before.
-    walk: (ObjectId, u32),
-    /// Of neighbours, by the first of them, of how many the first extent was marked since the last cut.
-    met: FxHashMap<u64, u32>,
-    /// Times that marks were replaced by a coarser one.
+    last_ticket: Ticket,
+    clock_hand: usize,
+    /// The stable epoch for which a full scan found no idle slot. The scan is skipped until the
+    /// stable epoch advances.
+    no_idle_slots_at: Option<Epoch>,
+    /// The number of regions added in this epoch. `recent` counts them per group and large group.
+    new_regions: u32,
+    recent: FxHashMap<RegionKey, u32>,
+    /// The last object whose first extent was marked, and the length of the current run of closely
+    /// ascending IDs.
+    sequential_run: (ObjectId, u32),
+    /// The number of first extents marked in this epoch for each range of neighbouring IDs, keyed
+    /// by the range's first ID.
+    neighbour_counts: FxHashMap<u64, u32>,
+    /// The number of times that regions were replaced by coarser ones.
     pub coarsenings: u64,
 }
 
-impl Set {
-    /// An empty table.
-    pub fn new(slots: usize) -> Set {
-        let slots = slots.max(limits::JOURNAL_SLOTS_MIN);
-        Set {
+impl SlotTable {
+    /// Creates an empty table.
+    pub fn new(slots: usize) -> SlotTable {
+        let slots = slots.max(limits::ACTIVITY_LOG_SLOTS_MIN);
+        SlotTable {
             slots: vec![EMPTY; slots],
             free: (0..slots as u32).rev().collect(),
-            at: FxHashMap::default(),
+            slot_by_key: FxHashMap::default(),
             retiring: FxHashMap::default(),
             queue: VecDeque::new(),
-            made: 0,
-            hand: 0,
-            barren: None,
-            cold: 0,
+            last_ticket: 0,
+            clock_hand: 0,
+            no_idle_slots_at: None,
+            new_regions: 0,
             recent: FxHashMap::default(),
-            walk: (ObjectId(0), 0),
-            met: FxHashMap::default(),
+            sequential_run: (ObjectId(0), 0),
+            neighbour_counts: FxHashMap::default(),
             coarsenings: 0,
         }
     }
 
-    /// Finds or makes the mark that an operation of `epoch` needs for `key`; the operation may go on
-    /// when its change is written. Slots not used after `behind` may be taken; `None` while nothing may.
+    /// Finds or adds the region that covers `key` for an operation of `epoch`. The operation may
+    /// proceed once the returned ticket is durable.
+    ///
+    /// Slots not used after `stable_epoch` may be evicted. `None` forbids eviction.
     pub fn mark(
         &mut self,
-        key: MarkKey,
+        key: RegionKey,
         epoch: Epoch,
-        behind: Option<Epoch>,
-        hot: &mut impl Hot,
-    ) -> Marked {
+        stable_epoch: Option<Epoch>,
+        active: &mut impl ActiveRegions,
+    ) -> MarkedRegion {
         let mut key = key;
         let mut counted = false;
         loop {
-            if let Some(slot) = self.covering(key) {
+            if let Some(slot) = self.find_covering_slot(key) {
                 return self.touch(slot, epoch);
             }
             if !counted {
                 counted = true;
-                key = self.widen_in_storm(key);
+                key = self.widen_in_burst(key);
                 continue;
             }
-            if let Some(slot) = self.revive(key) {
+            if let Some(slot) = self.reactivate(key) {
                 return self.touch(slot, epoch);
             }
-            if let Some(slot) = self.room(behind, hot) {
-                self.place(slot, key, epoch);
+            if let Some(slot) = self.allocate_slot(stable_epoch, active) {
+                self.store(slot, key, epoch);
                 self.mark_ahead(key, epoch);
                 return self.touch(slot, epoch);
             }
-            self.coarsen(epoch, hot);
+            self.coarsen(epoch, active);
         }
     }
 
-    fn touch(&mut self, slot: u32, epoch: Epoch) -> Marked {
+    fn touch(&mut self, slot: u32, epoch: Epoch) -> MarkedRegion {
         let slot = &mut self.slots[slot as usize];
-        slot.last = slot.last.max(epoch);
-        Marked {
+        slot.last_used = slot.last_used.max(epoch);
+        MarkedRegion {
             key: slot.key,
             ticket: slot.ticket,
-            last: slot.last,
+            last_used: slot.last_used,
         }
     }
 
-    fn covering(&self, key: MarkKey) -> Option<u32> {
+    fn find_covering_slot(&self, key: RegionKey) -> Option<u32> {
         let above = Level::COARSER
             .iter()
             .filter(|l| **l > key.level())
-            .map(|l| key.at(*l));
+            .map(|l| key.at_level(*l));
         std::iter::once(key)
             .chain(above)
-            .find_map(|k| self.at.get(&k).copied())
+            .find_map(|k| self.slot_by_key.get(&k).copied())
     }
 
-    /// A mark on its way out is still on disk: it can stand for itself again at no cost.
-    fn revive(&mut self, key: MarkKey) -> Option<u32> {
+    /// Reactivates a retiring region. It is still on disk, so this needs no write.
+    fn reactivate(&mut self, key: RegionKey) -> Option<u32> {
         let slot = self.retiring.remove(&key)?;
         self.slots[slot as usize].retiring = false;
-        self.at.insert(key, slot);
+        self.slot_by_key.insert(key, slot);
         Some(slot)
     }
 
-    fn place(&mut self, slot: u32, key: MarkKey, epoch: Epoch) {
-        let ticket = self.change(slot, key);
+    fn store(&mut self, slot: u32, key: RegionKey, epoch: Epoch) {
+        let ticket = self.queue_change(slot, key);
         self.slots[slot as usize] = Slot {
             key,
-            last: epoch,
+            last_used: epoch,
             ticket,
             retiring: false,
         };
-        self.at.insert(key, slot);
+        self.slot_by_key.insert(key, slot);
     }
 
-    fn change(&mut self, slot: u32, key: MarkKey) -> Ticket {
+    fn queue_change(&mut self, slot: u32, key: RegionKey) -> Ticket {
         self.queue.push_back(SlotChange { slot, key });
-        self.made += 1;
-        self.made
+        self.last_ticket += 1;
+        self.last_ticket
     }
 
     fn release(&mut self, slot: u32) {
@@ -192,180 +200,211 @@ impl Set {
         if old.retiring {
             self.retiring.remove(&old.key);
         } else {
-            self.at.remove(&old.key);
+            self.slot_by_key.remove(&old.key);
         }
-        self.change(slot, MarkKey::FREE);
+        self.queue_change(slot, RegionKey::FREE);
         self.free.push(slot);
     }
 
-    /// A free slot, or one whose uses are all stable.
-    fn room(&mut self, behind: Option<Epoch>, hot: &mut impl Hot) -> Option<u32> {
+    /// Returns a free slot, evicting a region whose uses are all stable if necessary.
+    fn allocate_slot(
+        &mut self,
+        stable_epoch: Option<Epoch>,
+        active: &mut impl ActiveRegions,
+    ) -> Option<u32> {
         if let Some(slot) = self.free.pop() {
             return Some(slot);
         }
-        let behind = behind?;
-        if self.barren == Some(behind) {
+        let stable_epoch = stable_epoch?;
+        if self.no_idle_slots_at == Some(stable_epoch) {
             return None;
         }
         for _ in 0..self.slots.len() {
-            self.hand = (self.hand + 1) % self.slots.len();
-            if self.idle(self.hand, behind, hot) {
-                self.release(self.hand as u32);
+            self.clock_hand = (self.clock_hand + 1) % self.slots.len();
+            if self.deactivate_if_idle(self.clock_hand, stable_epoch, active) {
+                self.release(self.clock_hand as u32);
                 return self.free.pop();
             }
         }
-        self.barren = Some(behind);
+        self.no_idle_slots_at = Some(stable_epoch);
         None
     }
 
-    fn idle(&self, slot: usize, behind: Epoch, hot: &mut impl Hot) -> bool {
-        let Slot { key, last, .. } = self.slots[slot];
-        !key.is_free() && last <= behind && hot.take_idle(key, behind)
+    fn deactivate_if_idle(
+        &self,
+        slot: usize,
+        stable_epoch: Epoch,
+        active: &mut impl ActiveRegions,
+    ) -> bool {
+        let Slot { key, last_used, .. } = self.slots[slot];
+        !key.is_free() && last_used <= stable_epoch && active.take_idle(key, stable_epoch)
     }
 
-    /// Many new marks since the last cut: each would cost a flush, so neighbours are taken together.
-    /// Extents are not widened here: the whole of a large file is too much to read for a few marks.
-    fn widen_in_storm(&mut self, key: MarkKey) -> MarkKey {
-        self.cold += 1;
-        if key.level() != Level::Object || self.cold <= limits::JOURNAL_STORM_AFTER {
+    /// Widens `key` to its group during a burst of new regions, each of which would otherwise cost
+    /// a flush. Extents are never widened here, because a resync would then read a whole large file
+    /// for a few changes.
+    fn widen_in_burst(&mut self, key: RegionKey) -> RegionKey {
+        self.new_regions += 1;
+        if key.level() != Level::Object || self.new_regions <= limits::ACTIVITY_LOG_BURST_AFTER {
             return key;
         }
         let mut wide = key;
-        for (level, enough) in [
-            (Level::Group, limits::JOURNAL_STORM_GROUP),
-            (Level::Region, limits::JOURNAL_STORM_REGION),
+        for (level, threshold) in [
+            (Level::Group, limits::ACTIVITY_LOG_BURST_GROUP),
+            (Level::LargeGroup, limits::ACTIVITY_LOG_BURST_REGION),
         ] {
-            let count = self.recent.entry(key.at(level)).or_default();
+            let count = self.recent.entry(key.at_level(level)).or_default();
             *count += 1;
-            if *count < enough {
+            if *count < threshold {
                 break;
             }
-            wide = key.at(level);
+            wide = key.at_level(level);
         }
         wide
     }
 
-    /// One who goes through many files in the order of their making will need the next ones' marks, too: one flush is enough
-    /// for several. Only their first extents, so that little is read in vain where it ends; and only where there is room.
-    fn mark_ahead(&mut self, key: MarkKey, epoch: Epoch) {
+    /// Marks the next files in advance when files are written in creation order, so that one flush
+    /// covers several. Only first extents are marked, which limits needless resync reads, and only
+    /// while enough slots are free.
+    fn mark_ahead(&mut self, key: RegionKey, epoch: Epoch) {
         let Some(object) = key.first_extent() else {
             return;
         };
-        let follows = object
+        let is_sequential = object
             .0
-            .checked_sub(self.walk.0.0)
-            .is_some_and(|steps| (1..=limits::JOURNAL_WALK_STEP).contains(&steps));
-        self.walk = (object, if follows { self.walk.1 + 1 } else { 0 });
-        if self.cold <= limits::JOURNAL_STORM_AFTER {
+            .checked_sub(self.sequential_run.0.0)
+            .is_some_and(|steps| (1..=limits::ACTIVITY_LOG_WALK_STEP).contains(&steps));
+        self.sequential_run = (
+            object,
+            if is_sequential {
+                self.sequential_run.1 + 1
+            } else {
+                0
+            },
+        );
+        if self.new_regions <= limits::ACTIVITY_LOG_BURST_AFTER {
             return;
         }
-        if self.walk.1 >= limits::JOURNAL_WALK_AFTER {
-            let last = object.0.saturating_add(limits::JOURNAL_WALK_AHEAD);
-            self.walk.0 = ObjectId(last);
+        if self.sequential_run.1 >= limits::ACTIVITY_LOG_WALK_AFTER {
+            let last = object.0.saturating_add(limits::ACTIVITY_LOG_WALK_AHEAD);
+            self.sequential_run.0 = ObjectId(last);
             self.mark_first_extents(object.0 + 1..=last, epoch);
         } else {
             self.mark_neighbours(object, epoch);
         }
     }
 
-    /// Who writes into so many of its neighbours, in whatever order, will come to the others as well.
+    /// Marks the first extents of a whole range of neighbouring IDs once enough of them have been
+    /// written in any order, because the others are likely to follow.
     fn mark_neighbours(&mut self, object: ObjectId, epoch: Epoch) {
-        let first = object.0 - object.0 % limits::JOURNAL_NEIGHBOURS;
-        let met = self.met.entry(first).or_default();
-        *met += 1;
-        if *met == limits::JOURNAL_NEIGHBOURS_AFTER {
+        let first = object.0 - object.0 % limits::ACTIVITY_LOG_NEIGHBOURS;
+        let count = self.neighbour_counts.entry(first).or_default();
+        *count += 1;
+        if *count == limits::ACTIVITY_LOG_NEIGHBOURS_AFTER {
             self.mark_first_extents(
-                first.max(ObjectId::ROOT.0)..=first.saturating_add(limits::JOURNAL_NEIGHBOURS - 1),
+                first.max(ObjectId::ROOT.0)
+                    ..=first.saturating_add(limits::ACTIVITY_LOG_NEIGHBOURS - 1),
                 epoch,
             );
         }
     }
 
     fn mark_first_extents(&mut self, objects: std::ops::RangeInclusive<u64>, epoch: Epoch) {
-        for key in objects.map(|id| MarkKey::extent(ObjectId(id), 0)) {
-            if self.covering(key).is_some() || self.retiring.contains_key(&key) {
+        for key in objects.map(|id| RegionKey::extent(ObjectId(id), 0)) {
+            if self.find_covering_slot(key).is_some() || self.retiring.contains_key(&key) {
                 continue;
             }
             if self.free.len() <= self.slots.len() / 8 {
                 return;
             }
             let Some(slot) = self.free.pop() else { return };
-            self.place(slot, key, epoch);
+            self.store(slot, key, epoch);
         }
     }
 
-    /// Frees a good part of the table by replacing marks with the finest level that achieves it.
-    fn coarsen(&mut self, epoch: Epoch, hot: &mut impl Hot) {
+    /// Frees a substantial part of the table by merging regions at the finest level that achieves
+    /// this.
+    fn coarsen(&mut self, epoch: Epoch, active: &mut impl ActiveRegions) {
         self.coarsenings += 1;
-        let worth = (self.slots.len() / 16).max(1);
+        let min_gain = (self.slots.len() / 16).max(1);
         for level in Level::COARSER {
-            let families = self.families(level);
-            let gain: usize = families.values().map(|members| members.len() - 1).sum();
-            if gain < worth && level != Level::All {
+            let groups = self.group_by_parent(level);
+            let gain: usize = groups.values().map(|members| members.len() - 1).sum();
+            if gain < min_gain && level != Level::All {
                 continue;
             }
-            let largest = families.values().map(Vec::len).max().unwrap_or(0);
-            for (parent, members) in families {
+            let largest = groups.values().map(Vec::len).max().unwrap_or(0);
+            for (parent, members) in groups {
                 if members.len() > 1 && members.len() >= largest / 2 {
-                    self.merge(parent, &members, epoch, hot);
+                    self.merge(parent, &members, epoch, active);
                 }
             }
             return;
         }
     }
 
-    /// The slots below each mark of `level`.
-    fn families(&self, level: Level) -> FxHashMap<MarkKey, Vec<u32>> {
-        let mut families: FxHashMap<MarkKey, Vec<u32>> = FxHashMap::default();
+    /// Groups the occupied slots by their covering region at `level`.
+    fn group_by_parent(&self, level: Level) -> FxHashMap<RegionKey, Vec<u32>> {
+        let mut groups: FxHashMap<RegionKey, Vec<u32>> = FxHashMap::default();
         for (i, slot) in self.slots.iter().enumerate() {
-            // The level itself counts too, so that a retiring twin is folded in.
+            // Include `level` itself, so that a retiring region with the parent's key is merged
+            // too.
             if !slot.key.is_free() && slot.key.level() <= level {
-                families
-                    .entry(slot.key.at(level))
+                groups
+                    .entry(slot.key.at_level(level))
                     .or_default()
                     .push(i as u32);
             }
         }
-        families
+        groups
     }
 
-    fn merge(&mut self, parent: MarkKey, members: &[u32], epoch: Epoch, hot: &mut impl Hot) {
-        let mut last = epoch;
+    fn merge(
+        &mut self,
+        parent: RegionKey,
+        members: &[u32],
+        epoch: Epoch,
+        active: &mut impl ActiveRegions,
+    ) {
+        let mut last_used = epoch;
         for slot in members {
             let member = &self.slots[*slot as usize];
-            last = last.max(member.last).max(hot.take(member.key).unwrap_or(0));
+            last_used = last_used
+                .max(member.last_used)
+                .max(active.take(member.key).unwrap_or(0));
         }
-        // Cover first, free afterwards: the order on disk is this order.
-        let keep = self
-            .at
+        // Store the covering region before freeing its members. The disk sees the changes in this
+        // order.
+        let parent_slot = self
+            .slot_by_key
             .get(&parent)
             .or_else(|| self.retiring.get(&parent))
             .copied();
-        let keep = keep.unwrap_or(members[0]);
-        let old = self.slots[keep as usize];
-        self.at.remove(&old.key);
+        let parent_slot = parent_slot.unwrap_or(members[0]);
+        let old = self.slots[parent_slot as usize];
+        self.slot_by_key.remove(&old.key);
         self.retiring.remove(&old.key);
         let ticket = if old.key == parent {
             old.ticket
         } else {
-            self.change(keep, parent)
+            self.queue_change(parent_slot, parent)
         };
-        self.slots[keep as usize] = Slot {
+        self.slots[parent_slot as usize] = Slot {
             key: parent,
-            last,
+            last_used,
             ticket,
             retiring: false,
         };
-        self.at.insert(parent, keep);
-        for slot in members.iter().filter(|s| **s != keep) {
+        self.slot_by_key.insert(parent, parent_slot);
+        for slot in members.iter().filter(|s| **s != parent_slot) {
             self.release(*slot);
         }
     }
 
-    /// A cut: `epoch` is about to end. Coarse marks retire, so that what goes on being used gets
-    /// marks of its own and the coarse ones can be cleared one day; `all` marks do after a resync has
-    /// healed them.
-    pub fn retire(&mut self, epoch: Epoch, all: bool, hot: &mut impl Hot) {
+    /// Retires coarse regions at the end of `epoch`. Objects that remain in use then get finer
+    /// regions, and the coarse ones can eventually be cleared. `all` retires every region, which is
+    /// used after a resync.
+    pub fn retire(&mut self, epoch: Epoch, all: bool, active: &mut impl ActiveRegions) {
         for i in 0..self.slots.len() {
             let Slot { key, retiring, .. } = self.slots[i];
             let coarse = key.level() > Level::Object
@@ -373,36 +412,46 @@ impl Set {
             if key.is_free() || retiring || !(coarse || all) {
                 continue;
             }
-            hot.take(key);
-            self.at.remove(&key);
+            active.take(key);
+            self.slot_by_key.remove(&key);
             self.retiring.insert(key, i as u32);
             self.slots[i].retiring = true;
-            self.slots[i].last = self.slots[i].last.max(epoch);
+            self.slots[i].last_used = self.slots[i].last_used.max(epoch);
         }
     }
 
-    /// Forgets what counted as a storm.
-    pub fn calm(&mut self) {
-        self.cold = 0;
+    /// Resets burst detection.
+    pub fn reset_burst_detection(&mut self) {
+        self.new_regions = 0;
         self.recent.clear();
-        self.met.clear();
+        self.neighbour_counts.clear();
     }
 
-    /// Frees retiring marks whose uses are stable, and fine ones idle since `idle` as well.
-    pub fn clear(&mut self, behind: Epoch, idle: Epoch, hot: &mut impl Hot) {
-        let idle = idle.min(behind);
+    /// Frees retiring regions whose uses are stable, and other regions that are stable and unused
+    /// since `idle_epoch`.
+    pub fn clear(
+        &mut self,
+        stable_epoch: Epoch,
+        idle_epoch: Epoch,
+        active: &mut impl ActiveRegions,
+    ) {
+        let idle_epoch = idle_epoch.min(stable_epoch);
         for i in 0..self.slots.len() {
-            let limit = if self.slots[i].retiring { behind } else { idle };
-            if self.idle(i, limit, hot) {
+            let limit = if self.slots[i].retiring {
+                stable_epoch
+            } else {
+                idle_epoch
+            };
+            if self.deactivate_if_idle(i, limit, active) {
                 self.release(i as u32);
             }
         }
     }
 
-    /// Puts a mark back that was found on disk.
-    pub fn restore(&mut self, key: MarkKey, hot: &mut impl Hot) {
-        self.calm();
-        self.mark(key, 0, None, hot);
+    /// Restores a region that was recovered from disk.
+    pub fn restore(&mut self, key: RegionKey, active: &mut impl ActiveRegions) {
+        self.reset_burst_detection();
+        self.mark(key, 0, None, active);
     }
 
     /// Takes up to `max` changes for writing, in order.
@@ -411,88 +460,91 @@ impl Set {
         self.queue.drain(..n).collect()
     }
 
-    /// Gives back changes that could not be written.
-    pub fn put_back(&mut self, changes: &[SlotChange]) {
+    /// Requeues changes whose write failed.
+    pub fn requeue(&mut self, changes: &[SlotChange]) {
         changes.iter().rev().for_each(|c| self.queue.push_front(*c));
     }
 
-    /// The number of the newest change.
-    pub fn made(&self) -> Ticket {
-        self.made
+    /// Returns the ticket of the newest change.
+    pub fn last_ticket(&self) -> Ticket {
+        self.last_ticket
     }
 
-    /// Whether `ticket` put this mark where it still is, and with which last use.
-    pub fn placed(&self, change: SlotChange, ticket: Ticket) -> Option<Epoch> {
+    /// Returns the last use of the region that `ticket` stored, or `None` if it has since been
+    /// freed, replaced or retired.
+    pub fn last_use_if_current(&self, change: SlotChange, ticket: Ticket) -> Option<Epoch> {
         let slot = self.slots[change.slot as usize];
-        let here = !change.key.is_free() && slot.key == change.key && slot.ticket == ticket;
-        (here && !slot.retiring).then_some(slot.last)
+        let is_current = !change.key.is_free() && slot.key == change.key && slot.ticket == ticket;
+        (is_current && !slot.retiring).then_some(slot.last_used)
     }
 
-    /// Empties the table without a change: the caller records that all slots are free.
+    /// Empties the table without queueing changes. The caller must record on disk that all slots
+    /// are free.
     pub fn reset(&mut self) {
-        let (made, coarsenings) = (self.made, self.coarsenings);
-        *self = Set {
-            made,
+        let (last_ticket, coarsenings) = (self.last_ticket, self.coarsenings);
+        *self = SlotTable {
+            last_ticket,
             coarsenings,
-            ..Set::new(self.slots.len())
+            ..SlotTable::new(self.slots.len())
         };
     }
 
-    /// The content of all slots.
-    pub fn image(&self) -> Vec<MarkKey> {
+    /// Returns the contents of all slots.
+    pub fn image(&self) -> Vec<RegionKey> {
         self.slots.iter().map(|s| s.key).collect()
     }
 
-    /// The marks that new operations may lean on, with their last uses.
-    pub fn marks(&self) -> impl Iterator<Item = (MarkKey, Epoch)> + '_ {
-        self.at
+    /// Returns the regions on which new operations may rely, each with its last use.
+    pub fn regions(&self) -> impl Iterator<Item = (RegionKey, Epoch)> + '_ {
+        self.slot_by_key
             .iter()
-            .map(|(key, slot)| (*key, self.slots[*slot as usize].last))
+            .map(|(key, slot)| (*key, self.slots[*slot as usize].last_used))
     }
 
-    /// Slots in use.
+    /// Returns the number of slots in use.
     pub fn used(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// Everything marked, objects above `floor` included by definition.
-    pub fn dirty(&self, floor: ObjectId) -> DirtySet {
-        DirtySet::new(self.slots.iter().map(|s| s.key), floor)
+    /// Returns all dirty regions. Objects above `high_water` are included implicitly.
+    pub fn dirty(&self, high_water: ObjectId) -> DirtySet {
+        DirtySet::new(self.slots.iter().map(|s| s.key), high_water)
     }
 }
 
-/// What may differ between the two replicas.
+/// The regions that may differ between the two replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirtySet {
-    keys: FxHashSet<MarkKey>,
-    /// Every object above is dirty by definition.
-    pub birth_floor: ObjectId,
+    keys: FxHashSet<RegionKey>,
+    /// The ID high-water mark. Objects above it are implicitly dirty.
+    pub id_high_water: ObjectId,
 }
 
 impl DirtySet {
-    /// The set of these marks; empty slots are skipped.
-    pub fn new(keys: impl IntoIterator<Item = MarkKey>, birth_floor: ObjectId) -> DirtySet {
+    /// Creates a set from `keys`, skipping empty slots.
+    pub fn new(keys: impl IntoIterator<Item = RegionKey>, id_high_water: ObjectId) -> DirtySet {
         DirtySet {
             keys: keys.into_iter().filter(|k| !k.is_free()).collect(),
-            birth_floor,
+            id_high_water,
         }
     }
 
     pub fn everything() -> DirtySet {
-        DirtySet::new(Aspect::ALL.map(MarkKey::all), ObjectId(0))
+        DirtySet::new(Aspect::ALL.map(RegionKey::all), ObjectId(0))
     }
 
-    /// Everything that either of the two names.
+    /// Returns the union of both sets.
     pub fn union(&self, other: &DirtySet) -> DirtySet {
         DirtySet::new(
             self.keys().chain(other.keys()),
-            self.birth_floor.min(other.birth_floor),
+            self.id_high_water.min(other.id_high_water),
         )
     }
 
-    /// The same marks, with objects above `floor` dirty by definition if that is more of them.
-    pub fn above(mut self, floor: ObjectId) -> DirtySet {
-        self.birth_floor = self.birth_floor.min(floor);
+    /// Lowers the high-water mark to `high_water` if it is higher, so that all objects above that
+    /// ID are dirty.
+    pub fn with_dirty_above(mut self, high_water: ObjectId) -> DirtySet {
+        self.id_high_water = self.id_high_water.min(high_water);
         self
     }
 
@@ -500,60 +552,63 @@ impl DirtySet {
     /// `limit` must be at least the number of aspects.
     pub fn coarsened(&self, limit: usize) -> DirtySet {
         let at = |level: Level| {
-            let keys = self.keys().map(|key| key.at(level.max(key.level())));
-            DirtySet::new(keys, self.birth_floor)
+            let keys = self.keys().map(|key| key.at_level(level.max(key.level())));
+            DirtySet::new(keys, self.id_high_water)
         };
         let mut candidates = Level::COARSER.into_iter().map(at);
         let fitting = candidates.find(|set| set.len() <= limit);
         fitting.unwrap_or_else(DirtySet::everything)
     }
 
-    /// The marks as they travel ([`DirtySet::from_wire`]).
+    /// Encodes the regions for the wire (see [`DirtySet::from_wire`]).
     pub fn to_wire(&self) -> Vec<(u64, u64)> {
         self.keys.iter().map(|key| (key.base, key.tail)).collect()
     }
 
-    /// The marks of the peer. A mark of a kind that is not known counts as everything.
+    /// Decodes the peer's regions. If any key is invalid or of an unknown kind, everything is
+    /// dirty.
     pub fn from_wire(
         keys: impl IntoIterator<Item = (u64, u64)>,
-        birth_floor: ObjectId,
+        id_high_water: ObjectId,
     ) -> DirtySet {
-        let keys: Option<Vec<MarkKey>> = keys
+        let keys: Option<Vec<RegionKey>> = keys
             .into_iter()
-            .map(|(base, tail)| MarkKey::checked(base, tail))
+            .map(|(base, tail)| RegionKey::checked(base, tail))
             .collect();
         keys.map_or_else(DirtySet::everything, |keys| {
-            DirtySet::new(keys, birth_floor)
+            DirtySet::new(keys, id_high_water)
         })
     }
 
-    /// Whether one mark is contained, itself or in a coarser one.
-    pub fn covers(&self, key: MarkKey) -> bool {
-        key.objects().0 > self.birth_floor
+    /// Returns true if `key` is dirty, directly, through a coarser region, or because it is above
+    /// the high-water mark.
+    pub fn covers(&self, key: RegionKey) -> bool {
+        key.objects().0 > self.id_high_water
             || self.keys.contains(&key)
             || Level::COARSER
                 .iter()
-                .any(|l| *l > key.level() && self.keys.contains(&key.at(*l)))
+                .any(|l| *l > key.level() && self.keys.contains(&key.at_level(*l)))
     }
 
-    /// Whether nothing is marked (objects above the floor aside).
+    /// Returns true if the set has no regions. Objects above the high-water mark are still dirty.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// Whether any object may differ in any aspect.
+    /// Returns true if every aspect of every object is dirty.
     pub fn is_everything(&self) -> bool {
         Aspect::ALL
             .iter()
-            .all(|a| self.keys.contains(&MarkKey::all(*a)))
+            .all(|a| self.keys.contains(&RegionKey::all(*a)))
     }
 
-    /// The marks, coarse ones and fine ones below them alike, in no order.
-    pub fn keys(&self) -> impl Iterator<Item = MarkKey> + '_ {
+    /// Returns the regions in arbitrary order. Coarse regions and finer ones inside them may both
+    /// appear.
+    pub fn keys(&self) -> impl Iterator<Item = RegionKey> + '_ {
         self.keys.iter().copied()
     }
 
-    /// Number of marks.
+    /// Returns the number of regions.
     pub fn len(&self) -> usize {
         self.keys.len()
     }

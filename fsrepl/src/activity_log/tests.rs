@@ -1,6 +1,7 @@
-//! The marks against power cuts: whatever was not flushed may be lost, nothing marked may be.
+//! Power failure tests of the activity log. Unflushed writes may be lost, but a marked region must
+//! never be.
 
-#![allow(clippy::unwrap_used)] // a test that cannot go on may panic
+#![allow(clippy::unwrap_used)] // tests may panic on failure
 
 use super::record::{BLOCK, Block};
 use super::ring::{Disk, parse};
@@ -11,35 +12,39 @@ use std::sync::Arc;
 mod crash;
 mod disk;
 mod file;
-mod lives;
+mod lifecycle;
 mod sharing;
 
-/// What the device was told, in order, so that a test can cut the power anywhere.
+/// The writes sent to the device, in order, so that a test can simulate a power failure at any
+/// point.
 #[derive(Default)]
-struct Tape {
+struct WriteHistory {
     base: Vec<Block>,
     writes: Vec<(u64, Vec<Block>)>,
-    /// Writes from this one on fail.
+    /// The index of the first write that fails. All later writes fail too.
     fails_from: Option<usize>,
-    /// Every write first waits for this: a slow device.
+    /// Delays every write to simulate a slow device.
     slow: bool,
 }
 
 #[derive(Clone, Default)]
-struct Recorder(Arc<Mutex<Tape>>);
+struct Recorder(Arc<Mutex<WriteHistory>>);
 
 impl Disk for Recorder {
     fn write(&mut self, first: u64, blocks: &[Block]) -> io::Result<()> {
-        let mut tape = self.0.lock();
-        if tape.slow {
-            MutexGuard::unlocked(&mut tape, || {
+        let mut history = self.0.lock();
+        if history.slow {
+            MutexGuard::unlocked(&mut history, || {
                 std::thread::sleep(std::time::Duration::from_millis(2))
             });
         }
-        if tape.fails_from.is_some_and(|n| tape.writes.len() >= n) {
+        if history
+            .fails_from
+            .is_some_and(|n| history.writes.len() >= n)
+        {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        tape.writes.push((first, blocks.to_vec()));
+        history.writes.push((first, blocks.to_vec()));
         Ok(())
     }
 }
@@ -49,7 +54,7 @@ impl Recorder {
         self.0.lock().writes.len()
     }
 
-    /// Blocks of one write; 0 behind the last.
+    /// Returns the number of blocks in the given write, or 0 past the last write.
     fn blocks(&self, write: usize) -> usize {
         self.0
             .lock()
@@ -58,14 +63,15 @@ impl Recorder {
             .map_or(0, |(_, blocks)| blocks.len())
     }
 
-    /// The device after `whole` writes, and of the next one those sectors for which `kept` says so.
-    fn after(&self, whole: usize, mut kept: impl FnMut() -> bool) -> Vec<Block> {
-        let tape = self.0.lock();
-        let mut blocks = tape.base.clone();
-        for (i, (first, data)) in tape.writes.iter().enumerate().take(whole + 1) {
+    /// Returns the device's content after `completed` writes, plus those sectors of the next write
+    /// for which `persists` returns true.
+    fn image_after(&self, completed: usize, mut persists: impl FnMut() -> bool) -> Vec<Block> {
+        let history = self.0.lock();
+        let mut blocks = history.base.clone();
+        for (i, (first, data)) in history.writes.iter().enumerate().take(completed + 1) {
             for (n, block) in data.iter().enumerate() {
                 for sector in (0..BLOCK).step_by(512) {
-                    if i < whole || kept() {
+                    if i < completed || persists() {
                         let to = &mut blocks[*first as usize + n].0[sector..sector + 512];
                         to.copy_from_slice(&block.0[sector..sector + 512]);
                     }
@@ -76,16 +82,16 @@ impl Recorder {
     }
 
     fn recover(&self) -> Recovered {
-        Recovered::from_loaded(parse(&self.after(self.writes(), || true)))
+        Recovered::from_loaded(parse(&self.image_after(self.writes(), || true)))
     }
 }
 
-/// An activity log with nothing marked on a recording disk.
-fn recorded(slots: usize, floor: u64) -> (ActivityLog, Recorder) {
-    let none = DirtySet::new([], ObjectId(floor));
+/// Creates an activity log without dirty regions on a recording disk.
+fn recording_log(slots: usize, high_water: u64) -> (ActivityLog, Recorder) {
+    let none = DirtySet::new([], ObjectId(high_water));
     let (activity_log, mut log) = ActivityLog::prepare(slots, &none, Vec::new());
     let recorder = Recorder::default();
-    recorder.0.lock().base = log.fill();
+    recorder.0.lock().base = log.initial_blocks();
     log.set_disk(Box::new(recorder.clone()));
     *activity_log.log.lock() = log;
     (activity_log, recorder)
@@ -97,20 +103,21 @@ fn touch(activity_log: &ActivityLog, object: u64, seq: Seq) {
     op.finish(seq);
 }
 
-fn attrs(object: u64) -> MarkKey {
-    MarkKey::object(Aspect::Attrs, ObjectId(object))
+fn attrs(object: u64) -> RegionKey {
+    RegionKey::object(Aspect::Attrs, ObjectId(object))
 }
 
-/// EIO used to count as "nothing changed", and the next checkpoint cleared the mark of a half-written file.
+/// Regression test: `EIO` was treated as "nothing changed", so the next checkpoint cleared the
+/// region of a partly written file.
 #[test]
-fn after_an_error_of_the_disk_nothing_is_cleared() {
-    let (activity_log, _) = recorded(64, 1000);
-    activity_log.in_sync(1);
+fn disk_error_prevents_clearing_regions() {
+    let (activity_log, _) = recording_log(64, 1000);
+    activity_log.set_in_sync(1);
     let op = activity_log.begin();
     op.mark_attrs(ObjectId(7)).unwrap();
-    op.doubt();
+    op.report_unknown_outcome();
     drop(op);
-    for seq in 2..2 + 2 * limits::JOURNAL_IDLE_CUTS {
+    for seq in 2..2 + 2 * limits::ACTIVITY_LOG_IDLE_CUTS {
         touch(&activity_log, 9, seq);
         activity_log.checkpoint(seq, ObjectId(1000)).unwrap();
     }

@@ -1,8 +1,8 @@
-//! Content: read, write, truncate's cousins, flush.
+//! Operations on file content: read, write, fallocate, seek, copy and fsync.
 
-use super::volume::{Caller, Done, Tracked, Volume};
-use crate::id::{ObjectId, Stamp};
-use crate::limits::{COPY_CHUNK, CROSSING_BYTES};
+use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
+use crate::id::{ObjectId, Timestamp};
+use crate::limits::{COPY_CHUNK, MAX_STAGED_RENAME_BYTES};
 use crate::objects::{OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, kind};
 use crate::sys::{self, Sys};
@@ -13,282 +13,315 @@ use std::ops::Range;
 use std::sync::Arc;
 
 #[derive(Clone, Copy, Debug)]
-pub struct CopyEnd {
-    /// File.
+pub struct FilePosition {
+    /// The source or destination file.
     pub id: ObjectId,
     pub offset: u64,
 }
 
-impl Volume {
-    /// Reads up to `into.len()` bytes; fewer only at the end of the file.
-    pub fn read(&self, id: ObjectId, offset: u64, into: &mut [u8]) -> Sys<usize> {
-        let live = self.objects.live(id)?;
-        let mut done = 0;
-        while done < into.len() {
-            match rustix::io::pread(&*live, &mut into[done..], offset + done as u64) {
+impl ReplicatedDir {
+    /// Reads up to `buffer.len()` bytes and returns their number. The read is short only at the end
+    /// of the file, or if an error occurs after some data has been read.
+    pub fn read(&self, id: ObjectId, offset: u64, buffer: &mut [u8]) -> Sys<usize> {
+        let file = self.objects.get_or_open(id)?;
+        let mut total = 0;
+        while total < buffer.len() {
+            match rustix::io::pread(&*file, &mut buffer[total..], offset + total as u64) {
                 Ok(0) => break,
-                Ok(n) => done += n,
+                Ok(n) => total += n,
                 Err(Errno::INTR) => {}
-                Err(why) if done == 0 => return Err(why),
+                Err(err) if total == 0 => return Err(err),
                 Err(_) => break,
             }
         }
-        Ok(done)
+        Ok(total)
     }
 
-    /// Whether the file system beneath refuses direct I/O of this piece: not in whole blocks of its device.
-    pub fn misaligned(&self, id: ObjectId, offset: u64, length: u64) -> bool {
+    /// Returns true if the range violates the direct I/O alignment of the backing file system.
+    pub fn is_misaligned(&self, id: ObjectId, offset: u64, length: u64) -> bool {
         use rustix::fs::{AtFlags, StatxFlags, statx};
-        let Ok(live) = self.objects.live(id) else {
+        let Ok(object) = self.objects.get_or_open(id) else {
             return false;
         };
-        // 0 where the file system takes anything, or the kernel does not say.
-        let align = statx(&*live, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
+        // The alignment is 0 if the file system has no requirement or the kernel does not report
+        // it.
+        let align = statx(&*object, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
             .map_or(0, |file| u64::from(file.stx_dio_offset_align));
         align > 1 && (offset | length) & (align - 1) != 0
     }
 
-    /// Writes; `done` gets the number of bytes. `kills` tells that the kernel wants set-id bits cleared.
+    /// Writes `data` at `offset` and passes the number of bytes written to `done`. `kill_suidgid`
+    /// is true if the kernel requests that the set-ID bits be cleared.
     ///
-    /// All in the caller's thread and under the object's lock, so that both nodes see the changes of one file in one order:
+    /// All steps run in the caller's thread under the object's lock, so both nodes apply the
+    /// changes to one file in the same order:
     ///
-    /// 1. The region is marked in the activity log, on the disk unless it is active already.
-    /// 2. `pwrite` with the caller's credentials. An error is the application's, and only what it left behind travels.
-    /// 3. The outcome gets its number and is sent, under the stream's lock ([`super::ReplicationSink::submit`]).
-    /// 4. The mark learns that number: it goes when both disks are known to be past it.
+    /// 1. The region is marked dirty in the activity log. This writes to disk unless the region is
+    ///    already active.
+    /// 2. `pwrite` runs with the caller's credentials. If it fails, the application gets the error
+    ///    and only the side effects are replicated.
+    /// 3. The outcome gets a sequence number and is sent under the stream lock
+    ///    ([`super::ReplicationSink::submit`]).
+    /// 4. The activity log records the sequence number. The region can be cleared once that
+    ///    operation is durable on both nodes.
     ///
-    /// `done` is the acknowledgement. It runs either here, under the object's lock, or in the thread
-    /// that reads the secondary's acknowledgements, so it must not take an object lock.
+    /// `done` is the acknowledgement. It runs either here, under the object's lock, or in the
+    /// thread that reads the secondary's acknowledgements, so it must not take an object lock.
     pub fn write(
         &self,
-        who: Caller,
+        caller: Caller,
         id: ObjectId,
         offset: u64,
         data: &[u8],
-        kills: bool,
+        kill_suidgid: bool,
         done: impl FnOnce(Sys<u32>) + Send + 'static,
     ) {
-        let held = self.objects.locks.one(id);
-        let tracked = self.track();
-        match self.write_here(who, id, offset, data, &tracked) {
-            Err(why) => self.send_remains(id, tracked, why, Box::new(move |_| done(Err(why)))),
-            Ok((live, written, had_set_id)) => {
-                let stamp = self.written_at(id, &live);
-                let ended: Done = Box::new(move |result| done(result.map(|()| written as u32)));
-                let ended = self.also_stable(&live, ended);
-                let make = |sync: Option<u32>| {
-                    let sent = self.sent_part(sync, id, offset, written)?;
+        let guard = self.objects.locks.lock_one(id);
+        let tracked = self.begin_op();
+        match self.write_local(caller, id, offset, data, &tracked) {
+            Err(err) => {
+                self.send_failure_side_effects(id, tracked, err, Box::new(move |_| done(Err(err))))
+            }
+            Ok((file, written, had_set_id)) => {
+                let modified_at = self.mtime_after_write(id, &file);
+                let complete: Completion =
+                    Box::new(move |result| done(result.map(|()| written as u32)));
+                let complete = self.flush_if_ack_disk(&file, complete);
+                let build_op = |resync_epoch: Option<u32>| {
+                    let sent = self.replicated_len(resync_epoch, id, offset, written)?;
                     Some(Op {
                         offset,
                         payload: &data[..sent],
-                        ..Op::new(kind::WRITE, id).mtime(stamp)
+                        ..Op::new(kind::WRITE, id).mtime(modified_at)
                     })
                 };
-                let seq = self.send_data(self.stays(id), ended, &make);
+                let seq = self.send_data(self.is_unreplicated(id), complete, &build_op);
                 tracked.finish(seq);
-                if kills && had_set_id {
-                    self.send_mode(id, &live);
+                if kill_suidgid && had_set_id {
+                    self.send_mode(id, &file);
                 }
             }
         }
-        drop(held);
+        drop(guard);
     }
 
-    /// How much of a write of `length` bytes the secondary must be told: all of it, but during a resync only
-    /// what lies before the cursor; the rest will be read when the cursor gets there.
-    fn sent_part(
+    /// Returns how many leading bytes of a write must be replicated, or `None` if nothing is sent.
+    /// Normally that is all `length` bytes. While the file is being resynced, it is only the part
+    /// before the resync cursor, because the resync reads the rest later.
+    fn replicated_len(
         &self,
-        sync: Option<u32>,
+        resync_epoch: Option<u32>,
         id: ObjectId,
         offset: u64,
         length: usize,
     ) -> Option<usize> {
-        match sync {
-            Some(epoch) if !self.data_known(id, epoch) => self.cursors.written(id, offset, length),
+        match resync_epoch {
+            Some(epoch) if !self.can_replicate_data(id, epoch) => {
+                self.cursors.replicated_length(id, offset, length)
+            }
             _ => Some(length),
         }
     }
 
-    /// Whether a change of a file's layout (size, holes) travels. In the middle of a resync of this very file it
-    /// does, and what was compared beyond the cursor no longer counts.
-    pub(super) fn layout_travels(&self, sync: Option<u32>, id: ObjectId) -> bool {
-        match sync {
-            Some(epoch) if !self.data_known(id, epoch) => self.cursors.laid_out(id),
+    /// Returns true if a change to the file's layout (size, holes) must be replicated. If the file
+    /// is currently being resynced, the change is replicated and comparisons beyond the cursor are
+    /// invalidated.
+    pub(super) fn should_replicate_layout(&self, resync_epoch: Option<u32>, id: ObjectId) -> bool {
+        match resync_epoch {
+            Some(epoch) if !self.can_replicate_data(id, epoch) => {
+                self.cursors.record_layout_change(id)
+            }
             _ => true,
         }
     }
 
-    fn write_here(
+    fn write_local(
         &self,
-        who: Caller,
+        caller: Caller,
         id: ObjectId,
         offset: u64,
         data: &[u8],
-        tracked: &Tracked<'_>,
+        tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, usize, bool)> {
-        let live = self.objects.live(id)?;
-        let fd = live.for_writing()?;
-        if live.appends() && rustix::fs::fstat(fd)?.st_size as u64 != offset {
+        let file = self.objects.get_or_open(id)?;
+        let fd = file.writable_fd()?;
+        if file.append_only() && rustix::fs::fstat(fd)?.st_size as u64 != offset {
             return Err(Errno::PERM);
         }
-        let had_set_id = who.uid != 0 && live.has_set_id();
-        tracked.extent(id, offset, data.len() as u64)?;
-        let written = credentials::with_credentials(who.uid, who.gid, who.pid, &live, || {
-            self.objects.with_room(|| {
-                loop {
-                    match rustix::io::pwrite(fd, data, offset) {
-                        Err(Errno::INTR) => {}
-                        other => break other,
+        let had_set_id = caller.uid != 0 && file.has_set_id();
+        tracked.mark_extent(id, offset, data.len() as u64)?;
+        let written =
+            credentials::with_credentials(caller.uid, caller.gid, caller.pid, &file, || {
+                self.objects.retry_on_no_space(|| {
+                    loop {
+                        match rustix::io::pwrite(fd, data, offset) {
+                            Err(Errno::INTR) => {}
+                            other => break other,
+                        }
                     }
-                }
-            })
-        })?;
-        Ok((live, written, had_set_id))
+                })
+            })?;
+        Ok((file, written, had_set_id))
     }
 
-    /// Modification time of a write that was just made.
-    fn written_at(&self, id: ObjectId, live: &OpenObject) -> Stamp {
-        let kernel = || rustix::fs::fstat(live).ok().map(|stat| mtime(&stat));
-        if live.appends() {
-            // Nobody may set the times of an append-only file: they are the kernel's.
+    /// Returns the modification time for a write that has just been applied.
+    fn mtime_after_write(&self, id: ObjectId, file: &OpenObject) -> Timestamp {
+        let kernel = || rustix::fs::fstat(file).ok().map(|stat| mtime(&stat));
+        if file.append_only() {
+            // The timestamps of an append-only file cannot be set, so use those of the kernel.
             return kernel().unwrap_or_default();
         }
         self.objects.times.advance(id, kernel)
     }
 
-    /// Where an acknowledgement means stable storage, the request ends when this node's disk has it too.
-    pub(super) fn also_stable(&self, live: &Arc<OpenObject>, done: Done) -> Done {
-        if !self.sink.as_ref().is_some_and(|sink| sink.stable())
-            || self.objects.table.is_local(live.id)
+    /// In `ack = disk` mode, flushes the object locally and returns a callback that also reports a
+    /// flush error. Returns `done` unchanged in other modes and for excluded objects.
+    pub(super) fn flush_if_ack_disk(&self, file: &Arc<OpenObject>, done: Completion) -> Completion {
+        if !self
+            .sink
+            .as_ref()
+            .is_some_and(|sink| sink.acks_are_durable())
+            || self.objects.table.is_local(file.id)
         {
             return done;
         }
-        // Flushed before it is sent, while the lock is held: simple, and this mode waits for two disks anyway.
-        let flushed = flush(live, false);
+        // Flush before sending, with the lock held. This is simple, and this mode waits for both
+        // disks anyway.
+        let flushed = flush_object(file, false);
         Box::new(move |result| done(result.and(flushed)))
     }
 
-    /// Sends the permission bits as they are now, after the kernel cleared some of them.
-    fn send_mode(&self, id: ObjectId, live: &Arc<OpenObject>) {
-        let Ok(mut stat) = rustix::fs::fstat(&**live) else {
+    /// Replicates the current owner and mode after the kernel may have cleared the set-ID bits.
+    fn send_mode(&self, id: ObjectId, file: &Arc<OpenObject>) {
+        let Ok(mut stat) = rustix::fs::fstat(&**file) else {
             return;
         };
         self.objects.times.overlay(id, &mut stat);
-        self.send(self.stays(id), Box::new(|_| ()), |sync| {
-            sync.is_none_or(|epoch| self.content_known(id, epoch))
-                .then(|| super::meta::attr_op(id, &stat, op::ATTR_OWNER_MODE))
+        self.send(self.is_unreplicated(id), Box::new(|_| ()), |resync_epoch| {
+            resync_epoch
+                .is_none_or(|epoch| self.content_in_sync(id, epoch))
+                .then(|| super::meta::build_setattr_op(id, &stat, op::ATTR_OWNER_MODE))
         });
     }
 
-    /// A call that failed may have changed the file all the same: before the kernel finds no room it stamps the
-    /// file, clears set-id bits and, in a fallocate, extends it. The secondary gets what is there now.
-    fn send_remains(&self, id: ObjectId, tracked: Tracked<'_>, why: Errno, ended: Done) {
-        tracked.failed(why);
+    /// Replicates the current attributes of a file after a failed call.
+    ///
+    /// A failed call can still have side effects. Before it runs out of space, the kernel updates
+    /// the timestamps, clears the set-ID bits and, for fallocate, may extend the file.
+    fn send_failure_side_effects(
+        &self,
+        id: ObjectId,
+        tracked: TrackedOp<'_>,
+        err: Errno,
+        complete: Completion,
+    ) {
+        tracked.report_failure(err);
         let Ok(mut stat) = self
             .objects
-            .live(id)
-            .and_then(|live| rustix::fs::fstat(&*live))
+            .get_or_open(id)
+            .and_then(|file| rustix::fs::fstat(&*file))
         else {
-            return ended(Ok(()));
+            return complete(Ok(()));
         };
         if let Some(pending) = self.objects.times.take(id) {
             self.objects.times.set(id, pending.max(mtime(&stat)));
             self.objects.times.overlay(id, &mut stat);
         }
-        let seq = self.send(self.stays(id), ended, |sync| {
-            self.layout_travels(sync, id)
-                .then(|| super::meta::attr_op(id, &stat, op::ATTR_SIZE | op::ATTR_OWNER_MODE))
+        let seq = self.send(self.is_unreplicated(id), complete, |resync_epoch| {
+            self.should_replicate_layout(resync_epoch, id).then(|| {
+                super::meta::build_setattr_op(id, &stat, op::ATTR_SIZE | op::ATTR_OWNER_MODE)
+            })
         });
         tracked.finish(seq);
     }
 
-    /// Flushes one object on both nodes at once.
+    /// Flushes one object on both nodes concurrently. `done` runs when both flushes have completed.
     pub fn fsync(
         &self,
         id: ObjectId,
         data_only: bool,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
-        let held = self.objects.locks.one(id);
-        let live = match self.objects.live(id) {
-            Ok(live) => live,
-            Err(why) => return done(Err(why)),
+        let guard = self.objects.locks.lock_one(id);
+        let file = match self.objects.get_or_open(id) {
+            Ok(file) => file,
+            Err(err) => return done(Err(err)),
         };
-        if !data_only && let Err(why) = self.objects.write_time_locked(id) {
-            return done(Err(why));
+        if !data_only && let Err(err) = self.objects.write_mtime_locked(id) {
+            return done(Err(err));
         }
-        let stays = self.stays(id);
-        if stays {
+        let is_local = self.is_unreplicated(id);
+        if is_local {
             self.objects
                 .table
-                .change(id, |entry| entry.flushed_locally = true);
+                .update(id, |entry| entry.flushed_locally = true);
         }
-        let (here, there) = both(Box::new(done));
-        self.send(stays, there, |sync| {
+        let (local_done, remote_done) = split_completion(Box::new(done));
+        self.send(is_local, remote_done, |resync_epoch| {
             let flags = op::STABLE | if data_only { op::VARIANT } else { 0 };
-            sync.is_none().then(|| Op {
+            resync_epoch.is_none().then(|| Op {
                 flags,
                 ..Op::new(kind::FSYNC, id)
             })
         });
-        drop(held);
-        let flushed = flush(&live, data_only);
-        if let Err(why) = flushed {
-            tracing::error!(%id, %why, "this node's disk refuses to flush");
-            self.doubt();
+        drop(guard);
+        let flushed = flush_object(&file, data_only);
+        if let Err(err) = flushed {
+            tracing::error!(%id, %err, "failed to flush a file to the local disk");
+            self.report_disk_error();
         }
-        here(flushed);
+        local_done(flushed);
     }
 
-    /// fallocate(2) in every mode the file system beneath has.
+    /// Performs fallocate(2) in any mode that the backing file system supports.
     pub fn fallocate(
         &self,
-        who: Caller,
+        caller: Caller,
         id: ObjectId,
         offset: u64,
         length: u64,
         mode: i32,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
-        let held = self.objects.locks.one(id);
-        let tracked = self.track();
-        let who = who.identified();
+        let guard = self.objects.locks.lock_one(id);
+        let tracked = self.begin_op();
+        let caller = caller.with_resolved_ids();
         let outcome = (|| {
-            let live = self.objects.live(id)?;
-            let fd = live.for_writing()?;
-            // What is moved may come to lie behind the end that the file has now.
-            let touched = if shifts(mode) {
+            let file = self.objects.get_or_open(id)?;
+            let fd = file.writable_fd()?;
+            // Shifted data may end up beyond the current end of the file.
+            let touched = if shifts_data(mode) {
                 rustix::fs::fstat(fd)?.st_size as u64 + length
             } else {
                 0
             };
-            tracked.extent(id, offset, length.max(touched.saturating_sub(offset)))?;
-            let had_set_id = who.uid != 0 && live.has_set_id();
-            credentials::with_credentials(who.uid, who.gid, who.pid, &live, || {
+            tracked.mark_extent(id, offset, length.max(touched.saturating_sub(offset)))?;
+            let had_set_id = caller.uid != 0 && file.has_set_id();
+            credentials::with_credentials(caller.uid, caller.gid, caller.pid, &file, || {
                 self.objects
-                    .with_room(|| sys::fallocate(fd, mode, offset, length))
+                    .retry_on_no_space(|| sys::fallocate(fd, mode, offset, length))
             })?;
             let stat = rustix::fs::fstat(fd)?;
             self.objects.times.take(id);
-            Ok((live, stat, had_set_id))
+            Ok((file, stat, had_set_id))
         })();
         match outcome {
             Err(err) => {
                 if may_have_zeroed(mode, err) {
                     self.resend_range(id, offset..offset.saturating_add(length));
                 }
-                self.send_remains(id, tracked, err, Box::new(move |_| done(Err(err))));
+                self.send_failure_side_effects(id, tracked, err, Box::new(move |_| done(Err(err))));
             }
-            Ok((live, stat, had_set_id)) => {
-                let ended = self.also_stable(&live, Box::new(done));
-                let seq = self.send(self.stays(id), ended, |sync| {
-                    if let Some(epoch) =
-                        sync.filter(|epoch| shifts(mode) && !self.content_known(id, *epoch))
+            Ok((file, stat, had_set_id)) => {
+                let complete = self.flush_if_ack_disk(&file, Box::new(done));
+                let seq = self.send(self.is_unreplicated(id), complete, |resync_epoch| {
+                    if let Some(epoch) = resync_epoch
+                        .filter(|epoch| shifts_data(mode) && !self.content_in_sync(id, *epoch))
                     {
-                        self.shifted(id, epoch);
+                        self.restart_file_resync(id, epoch);
                         return None;
                     }
-                    if !self.layout_travels(sync, id) {
+                    if !self.should_replicate_layout(resync_epoch, id) {
                         return None;
                     }
                     let op = Op {
@@ -300,21 +333,21 @@ impl Volume {
                 });
                 tracked.finish(seq);
                 if had_set_id {
-                    self.send_mode(id, &live);
+                    self.send_mode(id, &file);
                 }
             }
         }
-        drop(held);
+        drop(guard);
     }
 
     /// Replicates the current content of `range`, after a failed call has modified an unknown part
     /// of it. The caller holds the object's lock and has marked the range in the activity log.
     fn resend_range(&self, id: ObjectId, range: Range<u64>) {
-        let Some(sink) = self.sink.as_ref().filter(|_| !self.stays(id)) else {
+        let Some(sink) = self.sink.as_ref().filter(|_| !self.is_unreplicated(id)) else {
             return;
         };
         if self.try_resend_range(id, range) != Ok(true) {
-            sink.part(
+            sink.disconnect(
                 "a failed fallocate call left content that only a resync can send",
                 "disk",
             );
@@ -323,17 +356,18 @@ impl Volume {
 
     /// Returns false if the range holds more data than may be sent under the object's lock.
     fn try_resend_range(&self, id: ObjectId, range: Range<u64>) -> Sys<bool> {
-        let file = self.objects.live(id)?;
+        let file = self.objects.get_or_open(id)?;
         let end = range.end.min(rustix::fs::fstat(&*file)?.st_size as u64);
-        let (mut offset, mut budget, mut buffer) = (range.start, CROSSING_BYTES, Vec::new());
+        let (mut offset, mut budget, mut buffer) =
+            (range.start, MAX_STAGED_RENAME_BYTES, Vec::new());
         while offset < end {
             let data_start = sys::next_data(&*file, offset)?.map_or(end, |start| start.min(end));
             if data_start > offset {
                 let hole = Fallocate {
                     length: data_start - offset,
                 };
-                self.send_data(false, Box::new(|_| ()), &|sync| {
-                    self.layout_travels(sync, id).then(|| Op {
+                self.send_data(false, Box::new(|_| ()), &|resync_epoch| {
+                    self.should_replicate_layout(resync_epoch, id).then(|| Op {
                         offset,
                         aux: (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32,
                         ..Op::new(kind::FALLOCATE, id).body(&hole)
@@ -349,8 +383,8 @@ impl Volume {
             }
             buffer.resize(length as usize, 0);
             let read = sys::read_fully(file.as_fd(), offset, &mut buffer)?;
-            self.send_data(false, Box::new(|_| ()), &|sync| {
-                let sent = self.sent_part(sync, id, offset, read)?;
+            self.send_data(false, Box::new(|_| ()), &|resync_epoch| {
+                let sent = self.replicated_len(resync_epoch, id, offset, read)?;
                 Some(Op {
                     offset,
                     payload: &buffer[..sent],
@@ -362,73 +396,91 @@ impl Volume {
         Ok(true)
     }
 
-    /// `SEEK_DATA` and `SEEK_HOLE`.
+    /// Performs lseek(2) with `SEEK_DATA` or `SEEK_HOLE`.
     pub fn seek(&self, id: ObjectId, offset: i64, whence: i32) -> Sys<i64> {
-        sys::seek(self.objects.live(id)?.as_fd(), offset, whence)
+        sys::seek(self.objects.get_or_open(id)?.as_fd(), offset, whence)
     }
 
-    /// Copies within this node; what travels is the data that arrived.
+    /// Copies up to `COPY_CHUNK` bytes locally with copy_file_range(2), and replicates the copied
+    /// data as a write. Passes the number of bytes copied to `done`.
     pub fn copy(
         &self,
-        who: Caller,
-        from: CopyEnd,
-        to: CopyEnd,
+        caller: Caller,
+        from: FilePosition,
+        to: FilePosition,
         length: u64,
         done: impl FnOnce(Sys<u32>) + Send + 'static,
     ) {
-        let held = self.objects.locks.many(&[from.id, to.id]);
-        let tracked = self.track();
-        match self.copy_here(who.identified(), from, to, length, &tracked) {
-            Err(why) => self.send_remains(to.id, tracked, why, Box::new(move |_| done(Err(why)))),
-            Ok((live, data)) => {
-                let stamp = self.written_at(to.id, &live);
+        let guard = self.objects.locks.lock_many(&[from.id, to.id]);
+        let tracked = self.begin_op();
+        match self.copy_local(caller.with_resolved_ids(), from, to, length, &tracked) {
+            Err(err) => self.send_failure_side_effects(
+                to.id,
+                tracked,
+                err,
+                Box::new(move |_| done(Err(err))),
+            ),
+            Ok((file, data)) => {
+                let modified_at = self.mtime_after_write(to.id, &file);
                 let copied = data.len() as u32;
-                let ended =
-                    self.also_stable(&live, Box::new(move |result| done(result.map(|()| copied))));
-                let make = |sync: Option<u32>| {
+                let complete = self.flush_if_ack_disk(
+                    &file,
+                    Box::new(move |result| done(result.map(|()| copied))),
+                );
+                let build_op = |resync_epoch: Option<u32>| {
                     let sent = self
-                        .sent_part(sync, to.id, to.offset, data.len())
+                        .replicated_len(resync_epoch, to.id, to.offset, data.len())
                         .filter(|sent| *sent > 0)?;
                     Some(Op {
                         offset: to.offset,
                         payload: &data[..sent],
-                        ..Op::new(kind::WRITE, to.id).mtime(stamp)
+                        ..Op::new(kind::WRITE, to.id).mtime(modified_at)
                     })
                 };
-                let seq = self.send_data(self.stays(to.id), ended, &make);
+                let seq = self.send_data(self.is_unreplicated(to.id), complete, &build_op);
                 tracked.finish(seq);
             }
         }
-        drop(held);
+        drop(guard);
     }
 
-    fn copy_here(
+    fn copy_local(
         &self,
-        who: Caller,
-        from: CopyEnd,
-        to: CopyEnd,
+        caller: Caller,
+        from: FilePosition,
+        to: FilePosition,
         length: u64,
-        tracked: &Tracked<'_>,
+        tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, Vec<u8>)> {
-        let (source, target) = (self.objects.live(from.id)?, self.objects.live(to.id)?);
+        let (source, target) = (
+            self.objects.get_or_open(from.id)?,
+            self.objects.get_or_open(to.id)?,
+        );
         let length = (length as usize).min(COPY_CHUNK);
-        let fd = target.for_writing()?;
-        tracked.extent(to.id, to.offset, length as u64)?;
+        let fd = target.writable_fd()?;
+        tracked.mark_extent(to.id, to.offset, length as u64)?;
         let (mut off_in, mut off_out) = (from.offset, to.offset);
-        let copied = credentials::with_credentials(who.uid, who.gid, who.pid, &target, || {
-            rustix::fs::copy_file_range(&*source, Some(&mut off_in), fd, Some(&mut off_out), length)
-        })?;
+        let copied =
+            credentials::with_credentials(caller.uid, caller.gid, caller.pid, &target, || {
+                rustix::fs::copy_file_range(
+                    &*source,
+                    Some(&mut off_in),
+                    fd,
+                    Some(&mut off_out),
+                    length,
+                )
+            })?;
         let mut data = vec![0; copied];
         if self.sink.is_some() {
-            let got = self.read(to.id, to.offset, &mut data)?;
-            data.truncate(got);
+            let bytes_read = self.read(to.id, to.offset, &mut data)?;
+            data.truncate(bytes_read);
         }
         Ok((target, data))
     }
 }
 
-/// Whether fallocate(2) in this mode moves all data behind its offset.
-fn shifts(mode: i32) -> bool {
+/// Returns true if fallocate(2) in this mode shifts all data after its offset.
+fn shifts_data(mode: i32) -> bool {
     mode & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0
 }
 
@@ -442,9 +494,9 @@ pub(crate) fn may_have_zeroed(mode: i32, err: Errno) -> bool {
         )
 }
 
-/// fsync(2) or fdatasync(2), whichever is asked for.
-pub(crate) fn flush(live: &OpenObject, data_only: bool) -> Sys<()> {
-    let fd = live.as_fd();
+/// Calls fdatasync(2) if `data_only` is set, and fsync(2) otherwise.
+pub(crate) fn flush_object(file: &OpenObject, data_only: bool) -> Sys<()> {
+    let fd = file.as_fd();
     if data_only {
         rustix::fs::fdatasync(fd)
     } else {
@@ -452,24 +504,25 @@ pub(crate) fn flush(live: &OpenObject, data_only: bool) -> Sys<()> {
     }
 }
 
-/// Splits an end into two halves: the request ends when both have ended, with the first error.
-pub(super) fn both(done: Done) -> (Done, Done) {
-    struct Halves {
-        done: Option<Done>,
+/// Splits a completion callback in two. `done` runs once both halves have been called, and receives
+/// the first error.
+pub(super) fn split_completion(done: Completion) -> (Completion, Completion) {
+    struct SplitCompletion {
+        done: Option<Completion>,
         error: Option<Errno>,
-        left: u8,
+        remaining: u8,
     }
-    let shared = Arc::new(Mutex::new(Halves {
+    let shared = Arc::new(Mutex::new(SplitCompletion {
         done: Some(done),
         error: None,
-        left: 2,
+        remaining: 2,
     }));
-    let half = |shared: Arc<Mutex<Halves>>| -> Done {
+    let half = |shared: Arc<Mutex<SplitCompletion>>| -> Completion {
         Box::new(move |result: Sys<()>| {
             let mut halves = shared.lock();
             halves.error = halves.error.or(result.err());
-            halves.left -= 1;
-            if halves.left == 0
+            halves.remaining -= 1;
+            if halves.remaining == 0
                 && let Some(done) = halves.done.take()
             {
                 let outcome = halves.error.map_or(Ok(()), Err);

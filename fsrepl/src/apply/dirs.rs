@@ -1,10 +1,10 @@
-//! Reading directories.
+//! Directory listing.
 
-use super::HIDDEN;
-use super::volume::Volume;
+use super::META_DIR;
+use super::volume::ReplicatedDir;
 use crate::id::ObjectId;
 use crate::limits::DIRECTORY_BUFFER;
-use crate::objects::{Cursor, DirEntry, OpenObject};
+use crate::objects::{DirCursor, DirEntry, OpenObject};
 use crate::sys::{self, Sys, cstr};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{RawDir, Stat};
@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
 
-/// Reads a piece of a directory from the descriptor's position.
-fn read_piece(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
+/// Appends one buffer of directory entries, starting at the descriptor's current position.
+fn read_chunk(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
     let mut buffer = Vec::with_capacity(DIRECTORY_BUFFER);
     let mut raw = RawDir::new(fd, buffer.spare_capacity_mut());
     while let Some(entry) = raw.next() {
@@ -22,7 +22,7 @@ fn read_piece(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
         entries.push(DirEntry {
             name: OsString::from_vec(entry.file_name().to_bytes().to_vec()),
             inode: entry.ino(),
-            next: entry.next_entry_cookie(),
+            next_offset: entry.next_entry_cookie(),
         });
         if raw.is_buffer_empty() {
             break;
@@ -31,60 +31,69 @@ fn read_piece(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
     Ok(())
 }
 
-/// Reads the first piece of a directory. On ext4 a descriptor whose very first read was at the end of the
-/// directory reads nothing at its beginning either, until it has been somewhere else; every directory has `.`.
-fn read_first(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
+/// Reads the first chunk of a directory.
+///
+/// This works around an ext4 quirk. If the first read on a descriptor was at the end of the
+/// directory, a read at offset 0 also returns nothing until the descriptor has been read at another
+/// offset. Every directory contains `.`, so an empty result identifies this case.
+fn read_first_chunk(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
     sys::seek(fd, 0, libc::SEEK_SET)?;
-    read_piece(fd, entries)?;
+    read_chunk(fd, entries)?;
     if entries.is_empty() {
         sys::seek(fd, 1, libc::SEEK_SET)?;
-        read_piece(fd, &mut Vec::new())?;
+        read_chunk(fd, &mut Vec::new())?;
         sys::seek(fd, 0, libc::SEEK_SET)?;
-        read_piece(fd, entries)?;
+        read_chunk(fd, entries)?;
     }
     Ok(())
 }
 
-/// All names of a directory but `.` and `..`.
-pub fn read_directory(live: &OpenObject) -> Sys<Vec<DirEntry>> {
-    let mut cursor = live.position.lock();
+/// Returns all entries of a directory except `.` and `..`. Takes the directory's position lock.
+pub fn read_directory(open_dir: &OpenObject) -> Sys<Vec<DirEntry>> {
+    let mut cursor = open_dir.position.lock();
     cursor.clear();
-    let mut all = Vec::new();
-    read_first(live.as_fd(), &mut all)?;
+    let mut entries = Vec::new();
+    read_first_chunk(open_dir.as_fd(), &mut entries)?;
     loop {
-        let before = all.len();
-        read_piece(live.as_fd(), &mut all)?;
-        if all.len() == before {
+        let before = entries.len();
+        read_chunk(open_dir.as_fd(), &mut entries)?;
+        if entries.len() == before {
             break;
         }
     }
-    cursor.moved();
-    all.retain(|entry| entry.name != "." && entry.name != "..");
-    Ok(all)
+    cursor.invalidate_position();
+    entries.retain(|entry| entry.name != "." && entry.name != "..");
+    Ok(entries)
 }
 
-/// The next piece of a directory after `offset`. The descriptor may stand elsewhere: others read through it too.
-fn read_on(live: &OpenObject, cursor: &mut Cursor, offset: u64) -> Sys<VecDeque<DirEntry>> {
+/// Reads the chunk of entries that follows `offset`. Seeks first if necessary, because other
+/// readers share the descriptor.
+fn read_next_chunk(
+    open_dir: &OpenObject,
+    cursor: &mut DirCursor,
+    offset: u64,
+) -> Sys<VecDeque<DirEntry>> {
     let mut entries = Vec::new();
     let read = if offset == 0 {
-        read_first(live.as_fd(), &mut entries)
+        read_first_chunk(open_dir.as_fd(), &mut entries)
     } else {
-        if cursor.at() != Some(offset) {
-            cursor.moved();
-            sys::seek(live.as_fd(), offset as i64, libc::SEEK_SET)?;
+        if cursor.position() != Some(offset) {
+            cursor.invalidate_position();
+            sys::seek(open_dir.as_fd(), offset as i64, libc::SEEK_SET)?;
         }
-        read_piece(live.as_fd(), &mut entries)
+        read_chunk(open_dir.as_fd(), &mut entries)
     };
     match entries.last() {
-        Some(last) if read.is_ok() => cursor.set(last.next),
-        _ => cursor.moved(),
+        Some(last) if read.is_ok() => cursor.set_position(last.next_offset),
+        _ => cursor.invalidate_position(),
     }
     read.map(|()| entries.into())
 }
 
-impl Volume {
-    /// Gives names from `offset` on to `add` (offset after it, id, attributes if `plus`, name) until it says
-    /// that it is full.
+impl ReplicatedDir {
+    /// Passes the directory entries after `offset` to `add`, until it returns true to indicate a
+    /// full reply buffer. Its arguments are the next offset, the object ID, the attributes (only if
+    /// `plus` is set), the mode and the name.
     pub fn readdir(
         &self,
         dir: ObjectId,
@@ -92,25 +101,25 @@ impl Volume {
         plus: bool,
         mut add: impl FnMut(u64, ObjectId, Option<&Stat>, u32, &OsStr) -> bool,
     ) -> Sys<()> {
-        let live = self.objects.live(dir)?;
-        let mut cursor = live.position.lock();
-        let mut pending = cursor.take(offset);
-        let mut reached = offset;
+        let open_dir = self.objects.get_or_open(dir)?;
+        let mut cursor = open_dir.position.lock();
+        let mut pending = cursor.take_buffered(offset);
+        let mut next_offset = offset;
         loop {
-            let mut piece = match pending.take() {
+            let mut chunk = match pending.take() {
                 Some(rest) => rest,
-                None => read_on(&live, &mut cursor, reached)?,
+                None => read_next_chunk(&open_dir, &mut cursor, next_offset)?,
             };
-            if piece.is_empty() {
+            if chunk.is_empty() {
                 return Ok(());
             }
-            while let Some(entry) = piece.front() {
-                if !self.add_entry(dir, &live, entry, plus, &mut add)? {
-                    cursor.keep(reached, piece);
+            while let Some(entry) = chunk.front() {
+                if !self.add_entry(dir, &open_dir, entry, plus, &mut add)? {
+                    cursor.buffer_entries(next_offset, chunk);
                     return Ok(());
                 }
-                reached = entry.next;
-                piece.pop_front();
+                next_offset = entry.next_offset;
+                chunk.pop_front();
             }
         }
     }
@@ -118,37 +127,43 @@ impl Volume {
     fn add_entry(
         &self,
         dir: ObjectId,
-        live: &OpenObject,
+        open_dir: &OpenObject,
         entry: &DirEntry,
         plus: bool,
         add: &mut impl FnMut(u64, ObjectId, Option<&Stat>, u32, &OsStr) -> bool,
     ) -> Sys<bool> {
         let directory = libc::S_IFDIR;
         if entry.name == "." {
-            return Ok(!add(entry.next, dir, None, directory, &entry.name));
+            return Ok(!add(entry.next_offset, dir, None, directory, &entry.name));
         }
         if entry.name == ".." {
             let parent = self
                 .objects
                 .table
-                .look(dir, |entry| entry.parent)
+                .with_entry(dir, |entry| entry.parent)
                 .unwrap_or(ObjectId::ROOT);
-            return Ok(!add(entry.next, parent, None, directory, &entry.name));
+            return Ok(!add(
+                entry.next_offset,
+                parent,
+                None,
+                directory,
+                &entry.name,
+            ));
         }
-        if dir == ObjectId::ROOT && entry.name == HIDDEN {
+        if dir == ObjectId::ROOT && entry.name == META_DIR {
             return Ok(true);
         }
-        match self.identify(dir, live, &entry.name, &cstr(&entry.name)?) {
+        match self.identify(dir, open_dir, &entry.name, &cstr(&entry.name)?) {
             Ok((id, stat)) => Ok(!add(
-                entry.next,
+                entry.next_offset,
                 id,
                 plus.then_some(&stat),
                 stat.st_mode,
                 &entry.name,
             )),
-            // A name that went meanwhile is no longer there: pass over it, and over what is mounted inside.
+            // Skip entries that were removed concurrently, and mount points.
             Err(Errno::NOENT | Errno::STALE | Errno::XDEV) => Ok(true),
-            Err(why) => Err(why),
+            Err(err) => Err(err),
         }
     }
 }
@@ -160,31 +175,32 @@ mod tests {
     use crate::objects::Objects;
     use std::collections::BTreeSet;
 
-    /// Reads from `offset` until `most` names have come; gives them and where to go on.
-    fn read(volume: &Volume, offset: u64, most: usize) -> (Vec<OsString>, u64) {
-        let (mut names, mut reached) = (Vec::new(), offset);
+    /// Reads up to `max_entries` names from `offset`. Returns them with the offset at which to
+    /// continue.
+    fn read(volume: &ReplicatedDir, offset: u64, max_entries: usize) -> (Vec<OsString>, u64) {
+        let (mut names, mut next_offset) = (Vec::new(), offset);
         let add = |next, _, _: Option<&Stat>, _, name: &OsStr| {
-            if names.len() == most {
+            if names.len() == max_entries {
                 return true;
             }
             names.push(name.to_owned());
-            reached = next;
+            next_offset = next;
             false
         };
         volume.readdir(ObjectId::ROOT, offset, false, add).unwrap();
-        (names, reached)
+        (names, next_offset)
     }
 
-    fn volume(path: &std::path::Path) -> Volume {
+    fn volume(path: &std::path::Path) -> ReplicatedDir {
         testbed::require_root();
         use rustix::fs::{Mode, OFlags};
         let root =
             rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
-        Volume::new(Objects::new(root).unwrap(), Exclude::default())
+        ReplicatedDir::new(Objects::new(root).unwrap(), Exclude::default())
     }
 
     #[test]
-    fn a_descriptor_that_is_opened_at_the_end_goes_back_to_the_beginning() {
+    fn rewind_works_after_first_read_at_end() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();
         let volume = volume(temp.path());
@@ -196,7 +212,7 @@ mod tests {
         volume.objects.close(ObjectId::ROOT);
         assert_eq!(read(&volume, end, usize::MAX).0.len(), 0);
         assert_eq!(
-            read_directory(&volume.objects.live(ObjectId::ROOT).unwrap())
+            read_directory(&volume.objects.get_or_open(ObjectId::ROOT).unwrap())
                 .unwrap()
                 .len(),
             1
@@ -204,23 +220,24 @@ mod tests {
     }
 
     #[test]
-    fn readers_that_share_a_descriptor_see_every_name_once() {
+    fn readers_sharing_descriptor_see_each_entry_once() {
         let temp = tempfile::tempdir().unwrap();
         for n in 0..1000 {
             std::fs::write(temp.path().join(format!("file-{n}")), "").unwrap();
         }
         let volume = volume(temp.path());
-        for others in [7, 100, usize::MAX] {
+        for other_limit in [7, 100, usize::MAX] {
             let (mut seen, mut offset) = (Vec::new(), 0);
             loop {
-                let (names, reached) = read(&volume, offset, 10);
+                let (names, next_offset) = read(&volume, offset, 10);
                 if names.is_empty() {
                     break;
                 }
                 seen.extend(names);
-                offset = reached;
-                // Another reader, from the beginning, with room for more or for less.
-                read(&volume, 0, others);
+                offset = next_offset;
+                // Interleave another reader that starts at offset 0 with a smaller or larger
+                // buffer.
+                read(&volume, 0, other_limit);
             }
             assert_eq!(seen.len(), 1002);
             assert_eq!(seen.iter().collect::<BTreeSet<_>>().len(), 1002);

@@ -1,4 +1,5 @@
-//! Paths that stay local: anchored patterns, `*` within a name, `**` across directories.
+//! Exclude patterns, which select the paths that are not replicated. Patterns are anchored at the
+//! replicated directory. `*` matches within one name, and `**` matches across directories.
 
 use globset::{GlobBuilder, GlobMatcher, GlobSet, GlobSetBuilder};
 use rustix::fd::BorrowedFd;
@@ -7,34 +8,36 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// The patterns of one replica.
+/// The compiled exclude patterns of one replicated directory.
 #[derive(Clone, Debug, Default)]
 pub struct Exclude {
     set: GlobSet,
     patterns: Vec<String>,
-    /// The same by directory; none where a pattern cannot be taken apart.
-    parts: Option<Vec<Vec<Segment>>>,
-    /// Where the replicated directory is, for who sees more than that.
-    top: PathBuf,
+    /// The patterns split into path segments, or `None` if any of them cannot be split.
+    segments: Option<Vec<Vec<Segment>>>,
+    /// The prefix to strip from descriptor paths. It is empty when the replicated directory is the
+    /// root of its private mount.
+    root: PathBuf,
 }
 
-/// What a pattern says of one directory on the way.
+/// One path component of a pattern.
 #[derive(Clone, Debug)]
 enum Segment {
-    /// `**`: any number of them.
+    /// `**`, which matches any number of components.
     Any,
     Named(GlobMatcher),
 }
 
-/// What the patterns say of everything below a directory: all of it is excluded, or these patterns have come so far.
+/// The match state for the subtree below a directory. Either everything in it is excluded, or the
+/// listed (pattern index, segment index) pairs can still match.
 #[derive(Debug, PartialEq, Eq)]
-enum Below {
+enum SubtreeMatch {
     All,
-    Open(BTreeSet<(usize, usize)>),
+    Partial(BTreeSet<(usize, usize)>),
 }
 
-/// A pattern by directory. None where an alternative reaches across directories.
-fn parts(pattern: &str) -> Option<Vec<Segment>> {
+/// Splits a pattern into segments. Returns `None` if an alternation contains a `/`.
+fn split_pattern(pattern: &str) -> Option<Vec<Segment>> {
     let part = |text: &str| match text {
         "**" => Some(Segment::Any),
         _ => GlobBuilder::new(text)
@@ -47,10 +50,10 @@ fn parts(pattern: &str) -> Option<Vec<Segment>> {
 }
 
 impl Exclude {
-    /// Compiles patterns; each begins with `/`, which stands for the replicated directory.
+    /// Compiles the patterns. Each must begin with `/`, which stands for the replicated directory.
     ///
     /// # Errors
-    /// The first pattern that is not anchored or is no glob, and what is wrong with it.
+    /// Returns a description of the first pattern that is not anchored or is not a valid glob.
     pub fn new(patterns: &[String]) -> Result<Exclude, String> {
         let mut set = GlobSetBuilder::new();
         for pattern in patterns {
@@ -60,108 +63,122 @@ impl Exclude {
                 )
             })?;
             let glob = GlobBuilder::new(anchored).literal_separator(true).build();
-            set.add(glob.map_err(|why| format!("`{pattern}`: {}", why.kind()))?);
+            set.add(glob.map_err(|err| format!("`{pattern}`: {}", err.kind()))?);
         }
-        let set = set.build().map_err(|why| why.to_string())?;
-        let parts = patterns
+        let set = set.build().map_err(|err| err.to_string())?;
+        let segments = patterns
             .iter()
-            .map(|pattern| parts(pattern.trim_start_matches('/')))
+            .map(|pattern| split_pattern(pattern.trim_start_matches('/')))
             .collect();
         Ok(Exclude {
             set,
             patterns: patterns.to_vec(),
-            parts,
-            top: PathBuf::new(),
+            segments,
+            root: PathBuf::new(),
         })
     }
 
-    /// Nothing is excluded.
+    /// Returns true if there are no patterns.
     pub fn is_empty(&self) -> bool {
         self.patterns.is_empty()
     }
 
-    /// As configured: the secondary needs them too.
+    /// Returns the patterns as configured, for sending to the secondary.
     pub fn patterns(&self) -> &[String] {
         &self.patterns
     }
 
-    /// Whether `name` in the directory `dir` (on the private mount) is excluded, by itself or with what it lies in.
+    /// Returns true if `name` in `dir`, or one of its ancestors, is excluded. `dir` must be open on
+    /// the private mount.
     pub fn matches(&self, dir: BorrowedFd<'_>, name: &OsStr) -> bool {
         !self.is_empty() && self.covers_path(&self.path_of(dir).join(name))
     }
 
-    /// Path of a directory (on the private mount) from the top of the replicated one.
+    /// Returns the path of `dir` relative to the replicated directory. `dir` must be open on the
+    /// private mount.
     pub(super) fn path_of(&self, dir: BorrowedFd<'_>) -> PathBuf {
         let path = path_of(dir);
-        path.strip_prefix(&self.top)
+        path.strip_prefix(&self.root)
             .map(Path::to_owned)
             .unwrap_or(path)
     }
 
-    /// The same patterns for a directory that is not mounted by itself.
+    /// Returns the same patterns for a replicated directory at `root` that has no private mount.
     #[cfg(test)]
-    pub fn beneath(&self, top: &Path) -> Exclude {
+    pub fn rooted_at(&self, root: &Path) -> Exclude {
         Exclude {
-            top: top.strip_prefix("/").unwrap().to_owned(),
+            root: root.strip_prefix("/").unwrap().to_owned(),
             ..self.clone()
         }
     }
 
-    /// Whether this path from the top of the directory, or one above it, is excluded.
+    /// Returns true if `path` or one of its ancestors is excluded. The path is relative to the
+    /// replicated directory, and a leading `/` is ignored.
     pub fn covers(&self, path: &str) -> bool {
         !self.is_empty() && self.covers_path(Path::new(path.trim_start_matches('/')))
     }
 
-    /// The same for a relative path.
+    /// Like [`Exclude::covers`], but `path` must not begin with `/`.
     pub fn covers_path(&self, path: &Path) -> bool {
-        path.ancestors().any(|above| self.matches_path(above))
+        path.ancestors().any(|ancestor| self.matches_path(ancestor))
     }
 
-    /// Whether a directory may be moved from one path to the other without a change of what is excluded below it.
-    pub fn alike(&self, from: &Path, to: &Path) -> bool {
-        let below = |path| self.parts.as_ref().map(|parts| below(parts, path));
-        self.is_empty() || below(from).is_some_and(|from| Some(from) == below(to))
+    /// Returns true if moving a directory from `from` to `to` cannot change which of its
+    /// descendants are excluded. Returns false if that cannot be determined.
+    pub fn has_same_exclusions(&self, from: &Path, to: &Path) -> bool {
+        let state_for = |path| {
+            self.segments
+                .as_ref()
+                .map(|segments| match_subtree(segments, path))
+        };
+        self.is_empty() || state_for(from).is_some_and(|from| Some(from) == state_for(to))
     }
 
-    /// Whether this path from the top of the directory is excluded by name.
+    /// Returns true if the relative `path` itself matches a pattern. Its ancestors are not checked.
     pub fn matches_path(&self, path: &Path) -> bool {
         self.set.is_match(path)
     }
 }
 
-/// How far the patterns come along a path.
-fn below(patterns: &[Vec<Segment>], path: &Path) -> Below {
-    // Where `**` stands, what follows it may begin at once; at the end it wants one name more.
-    let opened = |(number, mut at): (usize, usize)| {
-        let parts = &patterns[number];
-        let mut all = vec![(number, at)];
-        while matches!(parts.get(at), Some(Segment::Any)) && at + 1 < parts.len() {
-            at += 1;
-            all.push((number, at));
+/// Matches the patterns against the components of `path`, and returns the state for its subtree.
+fn match_subtree(patterns: &[Vec<Segment>], path: &Path) -> SubtreeMatch {
+    // `**` can match zero components, so the next segment is also active. A trailing `**` requires
+    // at least one more component.
+    let active_positions = |(pattern_index, mut segment_index): (usize, usize)| {
+        let parts = &patterns[pattern_index];
+        let mut all = vec![(pattern_index, segment_index)];
+        while matches!(parts.get(segment_index), Some(Segment::Any))
+            && segment_index + 1 < parts.len()
+        {
+            segment_index += 1;
+            all.push((pattern_index, segment_index));
         }
         all
     };
-    let mut open: BTreeSet<_> = (0..patterns.len())
-        .flat_map(|number| opened((number, 0)))
+    let mut active: BTreeSet<_> = (0..patterns.len())
+        .flat_map(|pattern_index| active_positions((pattern_index, 0)))
         .collect();
     for name in path {
         let mut next = BTreeSet::new();
-        for (number, at) in open {
-            let last = at + 1 == patterns[number].len();
-            match &patterns[number][at] {
-                Segment::Any if last => return Below::All,
-                Segment::Any => next.extend(opened((number, at))),
+        for (pattern_index, segment_index) in active {
+            let last = segment_index + 1 == patterns[pattern_index].len();
+            match &patterns[pattern_index][segment_index] {
+                Segment::Any if last => return SubtreeMatch::All,
+                Segment::Any => next.extend(active_positions((pattern_index, segment_index))),
                 Segment::Named(glob) if !glob.is_match(name) => {}
-                Segment::Named(_) if last => return Below::All,
-                Segment::Named(_) => next.extend(opened((number, at + 1))),
+                Segment::Named(_) if last => return SubtreeMatch::All,
+                Segment::Named(_) => {
+                    next.extend(active_positions((pattern_index, segment_index + 1)))
+                }
             }
         }
-        open = next;
+        active = next;
     }
-    Below::Open(open)
+    SubtreeMatch::Partial(active)
 }
 
-/// Path of a directory relative to the root of the private mount, as the kernel sees it.
+/// Returns the path of a directory relative to the root of the private mount, as reported by
+/// `/proc/self/fd`.
 fn path_of(dir: BorrowedFd<'_>) -> PathBuf {
     use rustix::fd::AsRawFd;
     let link = format!("/proc/self/fd/{}", dir.as_raw_fd());
@@ -196,9 +213,9 @@ mod tests {
         }
     }
 
-    /// Both ways to look at a pattern say the same.
+    /// Segment matching and glob matching must agree.
     #[test]
-    fn directories_are_alike_where_the_same_is_excluded_below() {
+    fn equivalent_directories_have_same_exclusions() {
         let patterns = [
             "/cache/**",
             "/**/*.tmp",
@@ -218,30 +235,34 @@ mod tests {
             paths.extend(longer);
         }
         for path in &paths {
-            let all = below(exclude.parts.as_ref().unwrap(), path) == Below::All;
+            let all = match_subtree(exclude.segments.as_ref().unwrap(), path) == SubtreeMatch::All;
             assert_eq!(all, exclude.covers_path(path), "{path:?}");
         }
-        let alike = |from: &str, to: &str| exclude.alike(Path::new(from), Path::new(to));
+        let same_exclusions =
+            |from: &str, to: &str| exclude.has_same_exclusions(Path::new(from), Path::new(to));
         assert!(
-            alike("d", "log") && alike("b", "c") && alike("cache/a", "run") && alike("a/b", "a/c")
+            same_exclusions("d", "log")
+                && same_exclusions("b", "c")
+                && same_exclusions("cache/a", "run")
+                && same_exclusions("a/b", "a/c")
         );
         assert!(
-            !alike("cache", "data")
-                && !alike("d", "b")
-                && !alike("x", "x/y")
-                && !alike("d", "d.tmp")
+            !same_exclusions("cache", "data")
+                && !same_exclusions("d", "b")
+                && !same_exclusions("x", "x/y")
+                && !same_exclusions("d", "d.tmp")
         );
-        assert!(Exclude::default().alike(Path::new("a"), Path::new("b")));
-        // An alternative that crosses directories: nobody knows.
+        assert!(Exclude::default().has_same_exclusions(Path::new("a"), Path::new("b")));
+        // An alternation that contains a `/` cannot be analysed, so the result is conservative.
         assert!(
             !Exclude::new(&["/{a/b,c}".into()])
                 .unwrap()
-                .alike(Path::new("d"), Path::new("e"))
+                .has_same_exclusions(Path::new("d"), Path::new("e"))
         );
     }
 
     #[test]
-    fn a_relative_pattern_is_refused_with_its_cure() {
+    fn relative_pattern_is_rejected_with_hint() {
         assert!(
             Exclude::new(&["x".into()])
                 .unwrap_err()

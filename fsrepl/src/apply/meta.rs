@@ -1,6 +1,6 @@
-//! Attributes, extended attributes, inode flags.
+//! Operations on attributes, extended attributes and inode flags.
 
-use super::volume::{Caller, Tracked, Volume};
+use super::volume::{Caller, ReplicatedDir, TrackedOp};
 use crate::id::ObjectId;
 use crate::limits::XATTR_LIST;
 use crate::objects::{Kind, OpenObject, credentials, mtime};
@@ -13,52 +13,53 @@ use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-/// An object and its attributes.
-pub type Found = (ObjectId, Stat);
+/// An object ID and the object's attributes.
+pub type ObjectStat = (ObjectId, Stat);
 
-/// What an application wants changed.
+/// The attribute changes that an application requests. `None` leaves an attribute unchanged.
 #[derive(Clone, Copy, Debug)]
-pub struct Wish {
-    /// Permission bits.
+pub struct SetAttrRequest {
+    /// The new permission bits.
     pub mode: Option<u32>,
-    /// Owner.
+    /// The new owner.
     pub uid: Option<u32>,
-    /// Group.
+    /// The new group.
     pub gid: Option<u32>,
     pub size: Option<u64>,
-    /// Access and modification time, in the form of utimensat(2).
+    /// The new access and modification times, in the format of utimensat(2).
     pub times: Option<(Timespec, Timespec)>,
-    /// Whether the modification time is among them.
-    pub mtime: bool,
+    /// True if `times` changes the modification time.
+    pub sets_mtime: bool,
 }
 
-pub(super) fn bytes(name: &OsStr) -> Bytes {
+pub(super) fn name_to_bytes(name: &OsStr) -> Bytes {
     Bytes::from(name.as_bytes().to_vec())
 }
 
-pub(crate) fn describe(
+pub(crate) fn build_create(
     parent: ObjectId,
     name: &OsStr,
     stat: &Stat,
-    asked: (u32, u32),
+    requested: (u32, u32),
     target: Option<&OsStr>,
-    parent_mtime: crate::id::Stamp,
+    parent_mtime: crate::id::Timestamp,
 ) -> Create {
     Create {
         parent,
-        name: bytes(name),
-        asked,
+        name: name_to_bytes(name),
+        requested_mode: requested,
         mode: stat.st_mode,
         uid: stat.st_uid,
         gid: stat.st_gid,
         rdev: stat.st_rdev,
-        target: target.map(bytes),
+        target: target.map(name_to_bytes),
         parent_mtime,
     }
 }
 
-/// SETATTR that makes the secondary's attributes those of `stat`.
-pub(super) fn attr_op(id: ObjectId, stat: &Stat, fields: u32) -> Op<'static> {
+/// Builds a SETATTR operation that sets the selected `fields` on the secondary to their values in
+/// `stat`.
+pub(super) fn build_setattr_op(id: ObjectId, stat: &Stat, fields: u32) -> Op<'static> {
     let body = SetAttr {
         size: stat.st_size as u64,
         mode: stat.st_mode & 0o7777,
@@ -71,105 +72,123 @@ pub(super) fn attr_op(id: ObjectId, stat: &Stat, fields: u32) -> Op<'static> {
     }
 }
 
-impl Volume {
-    /// Attributes.
+impl ReplicatedDir {
+    /// Returns the attributes of the object.
     pub fn stat(&self, id: ObjectId) -> Sys<Stat> {
         self.objects.stat(id)
     }
 
-    /// Changes attributes; `done` gets them as they are afterwards.
+    /// Changes the attributes of the object and passes the resulting attributes to `done`.
     pub fn setattr(
         &self,
-        who: Caller,
+        caller: Caller,
         id: ObjectId,
-        wish: Wish,
+        request: SetAttrRequest,
         done: impl FnOnce(Sys<Stat>) + Send + 'static,
     ) {
-        let held = self.objects.locks.one(id);
-        let tracked = self.track();
-        match self.setattr_here(who.identified(), id, &wish, &tracked) {
-            Err(why) => {
-                tracked.failed(why);
-                done(Err(why));
+        let guard = self.objects.locks.lock_one(id);
+        let tracked = self.begin_op();
+        match self.setattr_local(caller.with_resolved_ids(), id, &request, &tracked) {
+            Err(err) => {
+                tracked.report_failure(err);
+                done(Err(err));
             }
-            Ok((live, stat)) => {
-                let ended = self
-                    .also_stable_path(&live, Box::new(move |result| done(result.map(|()| stat))));
-                let fields = if wish.size.is_some() {
+            Ok((object, stat)) => {
+                let complete = self.flush_metadata_if_ack_disk(
+                    &object,
+                    Box::new(move |result| done(result.map(|()| stat))),
+                );
+                let fields = if request.size.is_some() {
                     op::ATTR_SIZE
                 } else {
                     0
-                } | if wish.mtime { op::ATTR_MTIME } else { 0 }
-                    | op::ATTR_OWNER_MODE;
-                let seq = self.send(self.stays(id), ended, |sync| {
-                    // What the secondary does not have yet gets its attributes with the content.
-                    let travels = match sync {
-                        Some(_) if wish.size.is_some() => self.layout_travels(sync, id),
-                        Some(epoch) => self.content_known(id, epoch),
+                } | if request.sets_mtime {
+                    op::ATTR_MTIME
+                } else {
+                    0
+                } | op::ATTR_OWNER_MODE;
+                let seq = self.send(self.is_unreplicated(id), complete, |resync_epoch| {
+                    // An object that has not been resynced yet receives its attributes together
+                    // with its content.
+                    let replicate = match resync_epoch {
+                        Some(_) if request.size.is_some() => {
+                            self.should_replicate_layout(resync_epoch, id)
+                        }
+                        Some(epoch) => self.content_in_sync(id, epoch),
                         None => true,
                     };
-                    travels.then(|| attr_op(id, &stat, fields))
+                    replicate.then(|| build_setattr_op(id, &stat, fields))
                 });
                 tracked.finish(seq);
             }
         }
-        drop(held);
+        drop(guard);
     }
 
-    fn also_stable_path(&self, live: &Arc<OpenObject>, done: super::Done) -> super::Done {
-        // Only what is open for reading can be flushed; links and devices live in their directory's journal.
-        if matches!(live.kind, Kind::File | Kind::Directory) && live.flushable() {
-            self.also_stable(live, done)
+    fn flush_metadata_if_ack_disk(
+        &self,
+        object: &Arc<OpenObject>,
+        done: super::Completion,
+    ) -> super::Completion {
+        // Only an object that is open for reading can be flushed. Symlinks and device nodes are
+        // made durable by the file system journal, together with their directory.
+        if matches!(object.kind, Kind::File | Kind::Directory) && object.is_flushable() {
+            self.flush_if_ack_disk(object, done)
         } else {
             done
         }
     }
 
-    fn setattr_here(
+    fn setattr_local(
         &self,
-        who: Caller,
+        caller: Caller,
         id: ObjectId,
-        wish: &Wish,
-        tracked: &Tracked<'_>,
+        request: &SetAttrRequest,
+        tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, Stat)> {
-        let needs_file =
-            wish.size.is_some() || self.sink.as_ref().is_some_and(|sink| sink.stable());
-        let live = if needs_file {
-            self.objects.live(id)?
+        let needs_file = request.size.is_some()
+            || self
+                .sink
+                .as_ref()
+                .is_some_and(|sink| sink.acks_are_durable());
+        let object = if needs_file {
+            self.objects.get_or_open(id)?
         } else {
-            self.objects.any_fd(id)?
+            self.objects.open_for_metadata(id)?
         };
-        if wish.mode.is_some() && live.kind == Kind::Symlink {
+        if request.mode.is_some() && object.kind == Kind::Symlink {
             return Err(Errno::OPNOTSUPP);
         }
-        if let Some(size) = wish.size {
-            let fd = live.for_writing()?;
+        if let Some(size) = request.size {
+            let fd = object.writable_fd()?;
             let old = rustix::fs::fstat(fd)?.st_size as u64;
-            tracked.extent(id, old.min(size), old.abs_diff(size).max(1))?;
-            credentials::with_credentials(who.uid, who.gid, who.pid, &live, || {
+            tracked.mark_extent(id, old.min(size), old.abs_diff(size).max(1))?;
+            credentials::with_credentials(caller.uid, caller.gid, caller.pid, &object, || {
                 rustix::fs::ftruncate(fd, size)
             })?;
             self.objects.times.take(id);
         } else {
-            tracked.attrs(id)?;
+            tracked.mark_attrs(id)?;
         }
-        // A request without any wish is chown(-1, -1), or the kernel that wants set-id bits cleared: the same.
-        let nothing = wish.mode.is_none() && wish.size.is_none() && wish.times.is_none();
-        if nothing || wish.uid.is_some() || wish.gid.is_some() {
-            chown_as(who, &live, wish)?;
+        // An empty request is either chown(-1, -1) or the kernel clearing the set-ID bits. Both
+        // have the same effect.
+        let is_empty_request =
+            request.mode.is_none() && request.size.is_none() && request.times.is_none();
+        if is_empty_request || request.uid.is_some() || request.gid.is_some() {
+            chown_as(caller, &object, request)?;
         }
-        if let Some(mode) = wish.mode {
+        if let Some(mode) = request.mode {
             credentials::as_root();
-            self.objects.mode_changes(id);
-            sys::chmod(live.as_fd(), mode & 0o7777)?;
+            self.objects.invalidate_mode(id);
+            sys::chmod(object.as_fd(), mode & 0o7777)?;
         }
-        if let Some((last_access, last_modification)) = wish.times {
+        if let Some((last_access, last_modification)) = request.times {
             credentials::as_root();
-            if wish.mtime {
+            if request.sets_mtime {
                 self.objects.times.take(id);
             }
             rustix::fs::utimensat(
-                &*live,
+                &*object,
                 c"",
                 &Timestamps {
                     last_access,
@@ -178,49 +197,61 @@ impl Volume {
                 AtFlags::EMPTY_PATH,
             )?;
         }
-        let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
+        let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
         self.objects.overlay(id, &mut stat);
-        Ok((live, stat))
+        Ok((object, stat))
     }
 
-    /// Reads an extended attribute; with an empty buffer, its size.
-    pub fn getxattr(&self, id: ObjectId, name: &OsStr, into: &mut [u8]) -> Sys<usize> {
+    /// Reads an extended attribute and returns its size in bytes. With an empty buffer, only
+    /// returns the size.
+    pub fn getxattr(&self, id: ObjectId, name: &OsStr, buffer: &mut [u8]) -> Sys<usize> {
         credentials::as_root();
-        sys::get_xattr(self.objects.any_fd(id)?.as_fd(), &cstr(name)?, into)
+        sys::get_xattr(
+            self.objects.open_for_metadata(id)?.as_fd(),
+            &cstr(name)?,
+            buffer,
+        )
     }
 
-    /// Lists extended attributes; with an empty buffer, the size of the list.
-    pub fn listxattr(&self, id: ObjectId, into: &mut [u8]) -> Sys<usize> {
+    /// Lists the extended attributes and returns the size of the list in bytes. With an empty
+    /// buffer, only returns the size.
+    pub fn listxattr(&self, id: ObjectId, buffer: &mut [u8]) -> Sys<usize> {
         credentials::as_root();
-        sys::list_xattr(self.objects.any_fd(id)?.as_fd(), into)
+        sys::list_xattr(self.objects.open_for_metadata(id)?.as_fd(), buffer)
     }
 
-    /// Sets (`value`) or removes an extended attribute.
+    /// Sets an extended attribute, or removes it if `value` is `None`.
     pub fn setxattr(
         &self,
-        who: Caller,
+        caller: Caller,
         id: ObjectId,
         name: &OsStr,
         value: Option<&[u8]>,
         flags: i32,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
-        let held = self.objects.locks.one(id);
-        let tracked = self.track();
-        match self.setxattr_here(who.identified(), id, name, (value, flags), &tracked) {
-            Err(why) => {
-                tracked.failed(why);
-                done(Err(why));
+        let guard = self.objects.locks.lock_one(id);
+        let tracked = self.begin_op();
+        match self.setxattr_local(
+            caller.with_resolved_ids(),
+            id,
+            name,
+            (value, flags),
+            &tracked,
+        ) {
+            Err(err) => {
+                tracked.report_failure(err);
+                done(Err(err));
             }
-            Ok((live, stat)) => {
-                let ended = self.also_stable_path(&live, Box::new(done));
+            Ok((object, stat)) => {
+                let complete = self.flush_metadata_if_ack_disk(&object, Box::new(done));
                 let code = if value.is_some() {
                     kind::SETXATTR
                 } else {
                     kind::REMOVEXATTR
                 };
-                let make = |sync: Option<u32>| {
-                    if sync.is_some_and(|epoch| !self.content_known(id, epoch)) {
+                let build_op = |resync_epoch: Option<u32>| {
+                    if resync_epoch.is_some_and(|epoch| !self.content_in_sync(id, epoch)) {
                         return None;
                     }
                     let body = Xattr {
@@ -232,50 +263,56 @@ impl Volume {
                         ..Op::new(code, id).mtime(mtime(&stat)).body(&body)
                     })
                 };
-                let seq = self.send_data(self.stays(id), ended, &make);
+                let seq = self.send_data(self.is_unreplicated(id), complete, &build_op);
                 tracked.finish(seq);
             }
         }
-        drop(held);
+        drop(guard);
     }
 
-    fn setxattr_here(
+    fn setxattr_local(
         &self,
-        who: Caller,
+        caller: Caller,
         id: ObjectId,
         name: &OsStr,
         (value, flags): (Option<&[u8]>, i32),
-        tracked: &Tracked<'_>,
+        tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, Stat)> {
-        let stable = self.sink.as_ref().is_some_and(|sink| sink.stable());
-        let live = if stable {
-            self.objects.live(id)?
+        let stable = self
+            .sink
+            .as_ref()
+            .is_some_and(|sink| sink.acks_are_durable());
+        let object = if stable {
+            self.objects.get_or_open(id)?
         } else {
-            self.objects.any_fd(id)?
+            self.objects.open_for_metadata(id)?
         };
-        tracked.attrs(id)?;
+        tracked.mark_attrs(id)?;
         let path = cstr(name)?;
         let set = || match value {
-            Some(value) => sys::set_xattr(live.as_fd(), &path, value, flags),
-            None => sys::remove_xattr(live.as_fd(), &path),
+            Some(value) => sys::set_xattr(object.as_fd(), &path, value, flags),
+            None => sys::remove_xattr(object.as_fd(), &path),
         };
         credentials::as_root();
-        // Setting an ACL clears set-gid unless the caller is in the group: the kernel beneath decides that.
+        // Setting an ACL clears the set-GID bit unless the caller is in the file's group. The
+        // backing file system makes that decision.
         let acl = path.as_bytes().starts_with(b"system.posix_acl_");
-        let before = (acl && who.uid != 0)
-            .then(|| rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH))
+        let before = (acl && caller.uid != 0)
+            .then(|| rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH))
             .transpose()?;
         match before.filter(|stat| stat.st_mode & 0o2000 != 0) {
-            // As the owner, whose rights the kernel above has found him to have: through an idmapped mount under another number.
-            Some(stat) => credentials::with_groups(stat.st_uid, who.gid, who.pid, set)?,
+            // Act as the owner. The kernel has already verified that the caller has the owner's
+            // rights, but the caller's UID can differ on an idmapped mount.
+            Some(stat) => credentials::with_groups(stat.st_uid, caller.gid, caller.pid, set)?,
             None => set()?,
         }
-        let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
+        let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
         self.objects.times.overlay(id, &mut stat);
-        Ok((live, stat))
+        Ok((object, stat))
     }
 
-    /// Reads or sets inode flags by one of the four calls of [`sys::inode_flags`]; `data` is its structure.
+    /// Gets or sets inode flags with one of the four ioctls of [`sys::inode_flags_ioctl`]. `data`
+    /// is the argument structure of the ioctl.
     pub fn inode_flags(
         &self,
         id: ObjectId,
@@ -285,66 +322,72 @@ impl Volume {
     ) {
         if matches!(call, sys::GET_FLAGS | sys::GET_FSXATTR) {
             credentials::as_root();
-            let got = self
+            let queried = self
                 .objects
-                .live(id)
-                .and_then(|live| sys::inode_flags(live.as_fd(), call, &mut data));
-            return done(got.map(|()| data));
+                .get_or_open(id)
+                .and_then(|object| sys::inode_flags_ioctl(object.as_fd(), call, &mut data));
+            return done(queried.map(|()| data));
         }
-        let held = self.objects.locks.one(id);
-        let tracked = self.track();
+        let guard = self.objects.locks.lock_one(id);
+        let tracked = self.begin_op();
         let outcome = (|| {
-            let live = self.objects.live(id)?;
-            tracked.attrs(id)?;
-            // An immutable file takes no times: what is decided goes first.
-            self.objects.write_time_locked(id)?;
+            let object = self.objects.get_or_open(id)?;
+            tracked.mark_attrs(id)?;
+            // The timestamps of an immutable file cannot be set, so write the pending modification
+            // time first.
+            self.objects.write_mtime_locked(id)?;
             credentials::as_root();
-            sys::inode_flags(live.as_fd(), call, &mut data)?;
-            // Append-only and immutable decide how the file can be opened.
+            sys::inode_flags_ioctl(object.as_fd(), call, &mut data)?;
+            // The append-only and immutable flags restrict how the file can be opened, so close the
+            // cached descriptor.
             if !self.objects.is_orphan(id) {
                 self.objects.close(id);
             }
-            Ok(live)
+            Ok(object)
         })();
         match outcome {
-            Err(why) => {
-                tracked.failed(why);
-                done(Err(why));
+            Err(err) => {
+                tracked.report_failure(err);
+                done(Err(err));
             }
-            Ok(live) => {
+            Ok(object) => {
                 let body = Flags {
                     call,
                     data: Bytes::from(data),
                 };
-                let ended = self.also_stable_path(
-                    &live,
+                let complete = self.flush_metadata_if_ack_disk(
+                    &object,
                     Box::new(move |result| done(result.map(|()| Vec::new()))),
                 );
-                let seq = self.send(self.stays(id), ended, |sync| {
-                    sync.is_none_or(|epoch| self.content_known(id, epoch))
+                let seq = self.send(self.is_unreplicated(id), complete, |resync_epoch| {
+                    resync_epoch
+                        .is_none_or(|epoch| self.content_in_sync(id, epoch))
                         .then(|| Op::new(kind::FLAGS, id).body(&body))
                 });
                 tracked.finish(seq);
             }
         }
-        drop(held);
+        drop(guard);
     }
 }
 
-/// Changes the owner, which the kernel has allowed already. Whether a set-gid bit without group execution
-/// stays depends on the caller's groups: then the caller is who asks beneath.
-fn chown_as(who: Caller, live: &OpenObject, wish: &Wish) -> Sys<()> {
+/// Changes the owner and group. The kernel has already checked the permissions.
+///
+/// Whether a set-GID bit without group execute permission survives depends on the caller's groups.
+/// In that case, the call runs with the caller's credentials.
+fn chown_as(caller: Caller, object: &OpenObject, request: &SetAttrRequest) -> Sys<()> {
     let (uid, gid) = (
-        wish.uid.map(rustix::fs::Uid::from_raw),
-        wish.gid.map(rustix::fs::Gid::from_raw),
+        request.uid.map(rustix::fs::Uid::from_raw),
+        request.gid.map(rustix::fs::Gid::from_raw),
     );
-    let chown = || rustix::fs::chownat(live, c"", uid, gid, AtFlags::EMPTY_PATH);
+    let chown = || rustix::fs::chownat(object, c"", uid, gid, AtFlags::EMPTY_PATH);
     credentials::as_root();
-    if who.uid != 0
-        && rustix::fs::statat(live, c"", AtFlags::EMPTY_PATH)?.st_mode & 0o2010 == 0o2000
+    if caller.uid != 0
+        && rustix::fs::statat(object, c"", AtFlags::EMPTY_PATH)?.st_mode & 0o2010 == 0o2000
     {
-        match credentials::with_groups(who.uid, who.gid, who.pid, chown) {
-            // Allowed by a capability that the request does not carry.
+        match credentials::with_groups(caller.uid, caller.gid, caller.pid, chown) {
+            // The caller was authorised by a capability that the FUSE request does not carry. Retry
+            // as root.
             Err(Errno::PERM) => {}
             other => return other,
         }
@@ -352,19 +395,20 @@ fn chown_as(who: Caller, live: &OpenObject, wish: &Wish) -> Sys<()> {
     chown()
 }
 
-/// Names of all extended attributes of an object.
+/// Returns the names of all extended attributes of an object.
 pub fn xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
-    // Most objects have none: a megabyte of zeros for sixteen of them would be most of the work.
-    let mut few = [0; 512];
-    let mut many = Vec::new();
-    let (names, length): (&[u8], usize) = match sys::list_xattr(fd, &mut few) {
-        Err(Errno::OPNOTSUPP) => (&few, 0),
+    // Most objects have none, so try a small buffer first. Zeroing a 64 KiB buffer for each object
+    // would dominate the cost.
+    let mut small_buffer = [0; 512];
+    let mut large_buffer = Vec::new();
+    let (names, length): (&[u8], usize) = match sys::list_xattr(fd, &mut small_buffer) {
+        Err(Errno::OPNOTSUPP) => (&small_buffer, 0),
         Err(Errno::RANGE) => {
-            many.resize(XATTR_LIST, 0);
-            let length = sys::list_xattr(fd, &mut many)?;
-            (&many, length)
+            large_buffer.resize(XATTR_LIST, 0);
+            let length = sys::list_xattr(fd, &mut large_buffer)?;
+            (&large_buffer, length)
         }
-        other => (&few, other?),
+        other => (&small_buffer, other?),
     };
     Ok(names[..length]
         .split(|byte| *byte == 0)
@@ -373,25 +417,25 @@ pub fn xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
         .collect())
 }
 
-/// All extended attributes of an object with their values.
+/// Returns the names and values of all extended attributes of an object.
 pub fn read_xattrs(fd: BorrowedFd<'_>) -> Sys<Vec<(Bytes, Bytes)>> {
     let names = xattr_names(fd)?;
     if names.is_empty() {
         return Ok(Vec::new());
     }
     let mut value = vec![0; 64 * 1024];
-    let mut all = Vec::with_capacity(names.len());
+    let mut xattrs = Vec::with_capacity(names.len());
     for name in names {
         let length = match sys::get_xattr(fd, &name, &mut value) {
             Err(Errno::NODATA) => continue,
             other => other?,
         };
-        all.push((
+        xattrs.push((
             Bytes::from(name.as_bytes().to_vec()),
             Bytes::from(value[..length].to_vec()),
         ));
     }
-    Ok(all)
+    Ok(xattrs)
 }
 
 pub(crate) fn chown(fd: impl AsFd, uid: u32, gid: u32) -> Sys<()> {
@@ -402,18 +446,25 @@ pub(crate) fn chown(fd: impl AsFd, uid: u32, gid: u32) -> Sys<()> {
     rustix::fs::chownat(fd, c"", Some(uid), Some(gid), AtFlags::EMPTY_PATH)
 }
 
-/// Gives an object owner and permission bits, as far as they differ: each call costs an activity log entry.
-/// True if something was changed.
-pub(crate) fn own(fd: BorrowedFd<'_>, stat: &Stat, uid: u32, gid: u32, mode: u32) -> Sys<bool> {
-    let mut present = stat.st_mode & 0o7777;
-    let owner = (stat.st_uid, stat.st_gid) != (uid, gid);
-    if owner {
+/// Sets the owner and the permission bits, skipping those that already match, because each system
+/// call costs a file system journal entry. Returns true if anything was changed.
+pub(crate) fn update_owner_and_mode(
+    fd: BorrowedFd<'_>,
+    stat: &Stat,
+    uid: u32,
+    gid: u32,
+    mode: u32,
+) -> Sys<bool> {
+    let mut current_mode = stat.st_mode & 0o7777;
+    let owner_differs = (stat.st_uid, stat.st_gid) != (uid, gid);
+    if owner_differs {
         chown(fd, uid, gid)?;
-        present &= 0o1777; // chown may have cleared set-id bits
+        current_mode &= 0o1777; // chown may have cleared the set-ID bits.
     }
-    let bits = Kind::of(stat.st_mode) != Kind::Symlink && present != mode & 0o7777;
-    if bits {
+    let mode_differs =
+        Kind::from_mode(stat.st_mode) != Kind::Symlink && current_mode != mode & 0o7777;
+    if mode_differs {
         sys::chmod(fd, mode & 0o7777)?;
     }
-    Ok(owner || bits)
+    Ok(owner_differs || mode_differs)
 }

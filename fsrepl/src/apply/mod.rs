@@ -1,10 +1,11 @@
-//! Changing the local file system: the same objects on the primary, where an application asks
-//! ([`Volume`]), and on the secondary, where the outcome arrives ([`remote`]).
+//! Applies changes to the backing file system. On the primary, [`ReplicatedDir`] executes the
+//! application's requests. On the secondary, [`remote`] applies their replicated outcomes to the
+//! same objects.
 
-mod border;
 mod data;
 mod dirs;
 mod exclude;
+mod exclusion_boundary;
 mod meta;
 mod names;
 pub mod remote;
@@ -13,14 +14,14 @@ mod staging;
 mod tmpfile;
 mod volume;
 
-pub use crate::objects::{HIDDEN, credentials};
-pub use data::CopyEnd;
-pub(crate) use data::flush;
+pub use crate::objects::{META_DIR, credentials};
+pub use data::FilePosition;
+pub(crate) use data::flush_object;
 pub(crate) use data::may_have_zeroed;
 pub use dirs::read_directory;
 pub use exclude::Exclude;
-pub use meta::{Found, Wish, read_xattrs, xattr_names};
-pub(crate) use meta::{describe, own};
-pub use names::New;
-pub use scope::{Cursors, FileCursor, Ongoing, Plan, Scope};
-pub use volume::{Caller, Done, ReplicationSink, Volume};
+pub use meta::{ObjectStat, SetAttrRequest, read_xattrs, xattr_names};
+pub(crate) use meta::{build_create, update_owner_and_mode};
+pub use names::NewObject;
+pub use scope::{Cursors, FileCursor, Plan, ResyncState, Scope};
+pub use volume::{Caller, Completion, ReplicatedDir, ReplicationSink};

@@ -1,9 +1,9 @@
-//! Names: create, link, unlink, rename.
+//! Namespace operations on the primary: lookup, create, link, unlink and rename.
 
-use super::HIDDEN;
-use super::border::Crossing;
-use super::meta::{Found, bytes, chown, describe};
-use super::volume::{Caller, Done, Tracked, Volume};
+use super::META_DIR;
+use super::exclusion_boundary::BoundaryCrossing;
+use super::meta::{ObjectStat, build_create, chown, name_to_bytes};
+use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
 use crate::objects::{Entry, Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Name, Op, Rename, kind};
@@ -15,47 +15,47 @@ use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-/// What to create.
+/// The parameters of an object to create.
 #[derive(Clone, Copy, Debug)]
-pub struct New<'a> {
-    /// Directory.
+pub struct NewObject<'a> {
+    /// The directory to create it in.
     pub parent: ObjectId,
     pub name: &'a OsStr,
-    /// Type and permission bits as asked.
+    /// The requested file type and permission bits.
     pub mode: u32,
     /// The caller's umask.
     pub umask: u32,
-    /// Device number.
+    /// The device number, for a device node.
     pub rdev: u64,
-    /// Target, for a symbolic link.
+    /// The target, for a symbolic link.
     pub target: Option<&'a OsStr>,
 }
 
-/// What a rename did here.
-struct Renamed {
-    /// Both directories.
+/// The local outcome of a rename.
+struct RenameOutcome {
+    /// The source and destination directories.
     dirs: (Arc<OpenObject>, Arc<OpenObject>),
-    /// Lost its name, and has others.
-    kept: Option<ObjectId>,
+    /// The replaced object, if it still has other hard links.
+    still_linked: Option<ObjectId>,
     /// The whiteout that was left behind, if it is replicated.
-    whiteout: Option<Found>,
+    whiteout: Option<ObjectStat>,
 }
 
-fn is_directory((_, stat): &Found) -> bool {
-    Kind::of(stat.st_mode) == Kind::Directory
+fn is_directory((_, stat): &ObjectStat) -> bool {
+    Kind::from_mode(stat.st_mode) == Kind::Directory
 }
 
-impl Volume {
-    fn hidden(parent: ObjectId, name: &OsStr) -> bool {
-        parent == ObjectId::ROOT && name == HIDDEN
+impl ReplicatedDir {
+    fn is_meta_dir(parent: ObjectId, name: &OsStr) -> bool {
+        parent == ObjectId::ROOT && name == META_DIR
     }
 
-    /// Finds a name.
-    pub fn lookup(&self, parent: ObjectId, name: &OsStr) -> Sys<Found> {
-        if Self::hidden(parent, name) {
+    /// Looks up `name` in `parent`. The metadata directory is reported as `ENOENT`.
+    pub fn lookup(&self, parent: ObjectId, name: &OsStr) -> Sys<ObjectStat> {
+        if Self::is_meta_dir(parent, name) {
             return Err(Errno::NOENT);
         }
-        let dir = self.objects.live(parent)?;
+        let dir = self.objects.get_or_open(parent)?;
         let path = cstr(name)?;
         let found = self.identify(parent, &dir, name, &path)?;
         Ok(found)
@@ -67,7 +67,7 @@ impl Volume {
         dir: &OpenObject,
         name: &OsStr,
         path: &CStr,
-    ) -> Sys<Found> {
+    ) -> Sys<ObjectStat> {
         let mut stat = match rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::ACCESS) => {
                 credentials::as_root();
@@ -75,72 +75,75 @@ impl Volume {
             }
             other => other?,
         };
-        // Changes of what is so young are not marked, and a crash may lose its number: its directory has to lead there.
-        let tracked = self.track();
-        let outside = self.has_border() && self.name_stays(parent, dir.as_fd(), name);
+        // A newly assigned ID is above the high-water mark, so changes to the object are not
+        // logged, and a crash may lose the ID. Mark the directory first, so that a resync finds the
+        // object through it.
+        let tracked = self.begin_op();
+        let is_excluded = self.has_exclusions() && self.is_name_excluded(parent, dir.as_fd(), name);
         let id = self
             .objects
-            .identify_after(dir.as_fd(), parent, path, &stat, || {
-                tracked.entries(parent).map(|()| outside)
+            .identify_with_hook(dir.as_fd(), parent, path, &stat, || {
+                tracked.mark_entries(parent).map(|()| is_excluded)
             })?;
-        if outside {
-            self.met_outside(&(id, stat), (parent, name));
+        if is_excluded {
+            self.record_excluded_name(&(id, stat), (parent, name));
         }
         self.objects.times.overlay(id, &mut stat);
         Ok((id, stat))
     }
 
-    /// Creates a file, directory, symbolic link or device; `done` gets it with its attributes.
+    /// Creates a file, directory, symbolic link or device node. `done` receives its ID and
+    /// attributes.
     pub fn create(
         &self,
-        who: Caller,
-        new: New<'_>,
-        done: impl FnOnce(Sys<Found>) + Send + 'static,
+        caller: Caller,
+        new: NewObject<'_>,
+        done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        if Self::hidden(new.parent, new.name) {
+        if Self::is_meta_dir(new.parent, new.name) {
             return done(Err(Errno::PERM));
         }
-        let held = self.objects.locks.one(new.parent);
-        let tracked = self.track();
-        match self.create_here(who, &new, &tracked) {
-            Err(why) => {
-                tracked.failed(why);
-                done(Err(why));
+        let guard = self.objects.locks.lock_one(new.parent);
+        let tracked = self.begin_op();
+        match self.create_local(caller, &new, &tracked) {
+            Err(err) => {
+                tracked.report_failure(err);
+                done(Err(err));
             }
-            Ok((dir, id, stat, local)) => {
-                let ended = self.also_stable(
+            Ok((dir, id, stat, is_excluded)) => {
+                let on_ack = self.flush_if_ack_disk(
                     &dir,
                     Box::new(move |result| done(result.map(|()| (id, stat)))),
                 );
-                let ended = match self.stable_child(id, &stat) {
-                    Some(child) => self.also_stable(&child, ended),
-                    None => ended,
+                let on_ack = match self.child_to_flush(id, &stat) {
+                    Some(child) => self.flush_if_ack_disk(&child, on_ack),
+                    None => on_ack,
                 };
-                tracked.finish(self.send_born(&new, &dir, (id, stat), local, ended));
+                tracked.finish(self.send_create(&new, &dir, (id, stat), is_excluded, on_ack));
             }
         }
-        drop(held);
+        drop(guard);
     }
 
-    /// Hands on what was just made. The caller holds the lock of its directory.
-    fn send_born(
+    /// Replicates the creation of an object. The caller holds the lock of its directory.
+    fn send_create(
         &self,
-        new: &New<'_>,
+        new: &NewObject<'_>,
         dir: &OpenObject,
-        (id, stat): Found,
-        local: bool,
-        ended: Done,
+        (id, stat): ObjectStat,
+        is_excluded: bool,
+        on_ack: Completion,
     ) -> Seq {
         let parent_mtime = self.dir_mtime(dir);
-        let time = self.send_dir_time(local, new.parent, dir);
-        let seq = self.send(local, ended, |sync| {
-            if let Some(epoch) = sync {
-                if !self.names_known(new.parent, epoch) {
+        let time_seq = self.send_dir_time(is_excluded, new.parent, dir);
+        let seq = self.send(is_excluded, on_ack, |resync_epoch| {
+            if let Some(epoch) = resync_epoch {
+                if !self.entries_in_sync(new.parent, epoch) {
                     return None;
                 }
-                self.born_known(id, new.parent, epoch);
+                self.mark_created_in_sync(id, new.parent, epoch);
             }
-            let create = describe(
+            let create = build_create(
                 new.parent,
                 new.name,
                 &stat,
@@ -150,64 +153,72 @@ impl Volume {
             );
             Some(Op::new(kind::CREATE, id).mtime(mtime(&stat)).body(&create))
         });
-        seq.max(time)
+        seq.max(time_seq)
     }
 
-    /// The secondary of sync session `epoch` makes this object as it was made here. What its directory hands down (default
-    /// ACLs, flags) is the same there only if the directory's attributes are: else the resync has to look after it.
-    fn born_known(&self, id: ObjectId, parent: ObjectId, epoch: u32) {
-        let same = self.content_known(parent, epoch);
-        self.objects.table.change(id, |entry| {
-            (entry.names_epoch, entry.content_epoch) = (epoch, if same { epoch } else { 0 })
+    /// Marks an object that is created during resync `epoch` as in sync.
+    ///
+    /// The secondary's copy inherits the same default ACLs and flags only if the directory's
+    /// attributes are in sync. Otherwise the object is queued for the resync.
+    fn mark_created_in_sync(&self, id: ObjectId, parent: ObjectId, epoch: u32) {
+        let parent_in_sync = self.content_in_sync(parent, epoch);
+        self.objects.table.update(id, |entry| {
+            (entry.names_epoch, entry.content_epoch) =
+                (epoch, if parent_in_sync { epoch } else { 0 })
         });
-        if !same {
-            self.arrivals.lock().push(id);
+        if !parent_in_sync {
+            self.resync_queue.lock().push(id);
         }
     }
 
-    fn stable_child(&self, id: ObjectId, stat: &Stat) -> Option<Arc<OpenObject>> {
-        let stable = self.sink.as_ref().is_some_and(|sink| sink.stable());
-        (stable && matches!(Kind::of(stat.st_mode), Kind::File | Kind::Directory))
-            .then(|| self.objects.live(id).ok())
+    fn child_to_flush(&self, id: ObjectId, stat: &Stat) -> Option<Arc<OpenObject>> {
+        let stable = self
+            .sink
+            .as_ref()
+            .is_some_and(|sink| sink.acks_are_durable());
+        (stable && matches!(Kind::from_mode(stat.st_mode), Kind::File | Kind::Directory))
+            .then(|| self.objects.get_or_open(id).ok())
             .flatten()
     }
 
-    fn create_here(
+    fn create_local(
         &self,
-        who: Caller,
-        new: &New<'_>,
-        tracked: &Tracked<'_>,
+        caller: Caller,
+        new: &NewObject<'_>,
+        tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, ObjectId, Stat, bool)> {
-        let dir = self.objects.live(new.parent)?;
+        let dir = self.objects.get_or_open(new.parent)?;
         let path = cstr(new.name)?;
-        tracked.entries(new.parent)?;
-        let fd = self
-            .objects
-            .with_room(|| make_as(who, &dir, new, || make(&dir, &path, new)))?;
-        dir.changed();
-        let ((id, stat), local) = self.enter_new((new.parent, new.name), &dir, &fd)?;
-        if Kind::of(stat.st_mode) == Kind::File {
+        tracked.mark_entries(new.parent)?;
+        let fd = self.objects.retry_on_no_space(|| {
+            create_as_caller(caller, &dir, new, || create_inode(&dir, &path, new))
+        })?;
+        dir.invalidate_entries();
+        let ((id, stat), is_excluded) =
+            self.register_new_object((new.parent, new.name), &dir, &fd)?;
+        if Kind::from_mode(stat.st_mode) == Kind::File {
             self.objects.adopt(id, Kind::File, fd);
         }
-        Ok((dir, id, stat, local))
+        Ok((dir, id, stat, is_excluded))
     }
 
-    /// Gives an id to what was just made; true if its name is excluded.
-    fn enter_new(
+    /// Assigns an ID to a newly created object. The flag in the result is true if its name is
+    /// excluded.
+    fn register_new_object(
         &self,
         (parent, name): (ObjectId, &OsStr),
         dir: &OpenObject,
         fd: &OwnedFd,
-    ) -> Sys<(Found, bool)> {
+    ) -> Sys<(ObjectStat, bool)> {
         let stat = rustix::fs::statat(fd, c"", AtFlags::EMPTY_PATH)?;
         let mut entry = Entry::new(sys::name_to_handle(fd.as_fd(), c"")?, &stat, parent);
-        entry.local = self.has_border() && self.name_stays(parent, dir.as_fd(), name);
-        let local = entry.local;
+        entry.local = self.has_exclusions() && self.is_name_excluded(parent, dir.as_fd(), name);
+        let is_excluded = entry.local;
         let id = self.objects.table.add(entry)?;
-        if local && Kind::of(stat.st_mode) != Kind::Directory {
-            self.objects.outside.met(id, parent, name);
+        if is_excluded && Kind::from_mode(stat.st_mode) != Kind::Directory {
+            self.objects.outside.insert(id, parent, name);
         }
-        Ok(((id, stat), local))
+        Ok(((id, stat), is_excluded))
     }
 
     /// Creates a hard link. The first link of an unnamed file blocks while its content is sent.
@@ -216,73 +227,76 @@ impl Volume {
         id: ObjectId,
         parent: ObjectId,
         name: &OsStr,
-        done: impl FnOnce(Sys<Found>) + Send + 'static,
+        done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        if Self::hidden(parent, name) {
+        if Self::is_meta_dir(parent, name) {
             return done(Err(Errno::PERM));
         }
         if self.objects.is_orphan(id) {
             return self.link_tmpfile(id, (parent, name), done);
         }
-        let held = self.objects.locks.many(&[id, parent]);
-        let tracked = self.track();
-        match self.link_here(id, parent, name, &tracked) {
-            Err(why) => {
-                tracked.failed(why);
-                done(Err(why));
+        let guard = self.objects.locks.lock_many(&[id, parent]);
+        let tracked = self.begin_op();
+        match self.link_local(id, parent, name, &tracked) {
+            Err(err) => {
+                tracked.report_failure(err);
+                done(Err(err));
             }
-            Ok((dir, stat, outside)) => {
-                let ended = self.also_stable(
+            Ok((dir, stat, is_excluded)) => {
+                let on_ack = self.flush_if_ack_disk(
                     &dir,
                     Box::new(move |result| done(result.map(|()| (id, stat)))),
                 );
-                let name_there = Name {
+                let remote_name = Name {
                     parent,
-                    name: bytes(name),
+                    name: name_to_bytes(name),
                     parent_mtime: self.dir_mtime(&dir),
                 };
-                let time = self.send_dir_time(outside, parent, &dir);
-                let seq = if !outside && self.objects.table.is_local(id) {
-                    self.link_inside(&(id, stat), &name_there, ended)
+                let time_seq = self.send_dir_time(is_excluded, parent, &dir);
+                let seq = if !is_excluded && self.objects.table.is_local(id) {
+                    self.send_link_from_excluded(&(id, stat), &remote_name, on_ack)
                 } else {
-                    self.send(outside, ended, |sync| match sync {
+                    self.send(is_excluded, on_ack, |resync_epoch| match resync_epoch {
                         Some(epoch) => {
-                            self.place(epoch, id, parent, name, &stat, name_there.parent_mtime)
+                            self.place_op(epoch, id, parent, name, &stat, remote_name.parent_mtime)
                         }
-                        None => Some(Op::new(kind::LINK, id).body(&name_there)),
+                        None => Some(Op::new(kind::LINK, id).body(&remote_name)),
                     })
                 };
-                tracked.finish(seq.max(time));
+                tracked.finish(seq.max(time_seq));
             }
         }
-        drop(held);
+        drop(guard);
     }
 
-    fn link_here(
+    fn link_local(
         &self,
         id: ObjectId,
         parent: ObjectId,
         name: &OsStr,
-        tracked: &Tracked<'_>,
+        tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, Stat, bool)> {
-        let (object, dir) = (self.objects.any_fd(id)?, self.objects.live(parent)?);
-        let outside = self.is_outside((parent, name))?;
-        tracked.entries(parent)?;
-        if !outside && self.objects.table.is_local(id) {
-            tracked.keys(&self.weigh(id)?.0)?;
+        let (object, dir) = (
+            self.objects.open_for_metadata(id)?,
+            self.objects.get_or_open(parent)?,
+        );
+        let is_excluded = self.is_excluded_entry((parent, name))?;
+        tracked.mark_entries(parent)?;
+        if !is_excluded && self.objects.table.is_local(id) {
+            tracked.mark_keys(&self.plan_inbound_transfer(id)?.0)?;
         }
         credentials::as_root();
         rustix::fs::linkat(&*object, c"", &*dir, &*cstr(name)?, AtFlags::EMPTY_PATH)?;
-        dir.changed();
-        if outside {
-            self.objects.outside.met(id, parent, name);
+        dir.invalidate_entries();
+        if is_excluded {
+            self.objects.outside.insert(id, parent, name);
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
         self.objects.times.overlay(id, &mut stat);
-        Ok((dir, stat, outside))
+        Ok((dir, stat, is_excluded))
     }
 
-    /// Removes a name; `directory` says which of unlink(2) and rmdir(2) was asked for.
+    /// Removes a name. `directory` selects rmdir(2) instead of unlink(2).
     pub fn unlink(
         &self,
         parent: ObjectId,
@@ -290,35 +304,36 @@ impl Volume {
         directory: bool,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
-        // The kernel holds the directory while this request runs: the name cannot change under us.
+        // The kernel holds the directory's lock during this request, so the name cannot change.
         let id = match self.lookup(parent, name) {
             Ok((id, _)) => id,
-            Err(why) => return done(Err(why)),
+            Err(err) => return done(Err(err)),
         };
-        let held = self.objects.locks.many(&[parent, id]);
-        let outside = self.is_outside((parent, name)).unwrap_or(false);
-        let tracked = self.track();
-        match self.unlink_here(parent, name, id, directory, &tracked) {
-            Err(why) => {
-                tracked.failed(why);
-                done(Err(why));
+        let guard = self.objects.locks.lock_many(&[parent, id]);
+        let is_excluded = self.is_excluded_entry((parent, name)).unwrap_or(false);
+        let tracked = self.begin_op();
+        match self.unlink_local(parent, name, id, directory, &tracked) {
+            Err(err) => {
+                tracked.report_failure(err);
+                done(Err(err));
             }
-            Ok((dir, last)) => {
-                let ended = self.also_stable(&dir, Box::new(done));
+            Ok((dir, was_last_link)) => {
+                let on_ack = self.flush_if_ack_disk(&dir, Box::new(done));
                 let parent_mtime = self.dir_mtime(&dir);
-                let local = outside || self.objects.table.is_local(id);
-                let time = self.send_dir_time(local, parent, &dir);
-                let seq = self.send(local, ended, |sync| {
-                    if sync.is_some_and(|epoch| !self.names_known(parent, epoch)) {
+                let is_unreplicated = is_excluded || self.objects.table.is_local(id);
+                let time_seq = self.send_dir_time(is_unreplicated, parent, &dir);
+                let seq = self.send(is_unreplicated, on_ack, |resync_epoch| {
+                    if resync_epoch.is_some_and(|epoch| !self.entries_in_sync(parent, epoch)) {
                         return None;
                     }
                     let body = Name {
                         parent,
-                        name: bytes(name),
+                        name: name_to_bytes(name),
                         parent_mtime,
                     };
-                    // Its other names may be in directories that the secondary does not know yet.
-                    if sync.is_some() && !last {
+                    // Park the object instead of deleting it, because its other links may be in
+                    // directories that are not in sync yet.
+                    if resync_epoch.is_some() && !was_last_link {
                         return Some(Op::new(kind::PARK, id).body(&body));
                     }
                     let flags = if directory { op::VARIANT } else { 0 };
@@ -327,29 +342,29 @@ impl Volume {
                         ..Op::new(kind::UNLINK, id).body(&body)
                     })
                 });
-                tracked.finish(seq.max(time));
-                if outside {
-                    self.objects.outside.lost(id, parent, name);
-                } else if !last && self.has_border() {
-                    self.settle(id);
+                tracked.finish(seq.max(time_seq));
+                if is_excluded {
+                    self.objects.outside.remove(id, parent, name);
+                } else if !was_last_link && self.has_exclusions() {
+                    self.make_local_if_fully_excluded(id);
                 }
             }
         }
-        drop(held);
+        drop(guard);
     }
 
-    /// Gives the directory, and whether the object lost its last name.
-    fn unlink_here(
+    /// Removes the name locally. Returns the directory and whether this was the object's last link.
+    fn unlink_local(
         &self,
         parent: ObjectId,
         name: &OsStr,
         id: ObjectId,
         directory: bool,
-        tracked: &Tracked<'_>,
+        tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, bool)> {
-        let dir = self.objects.live(parent)?;
+        let dir = self.objects.get_or_open(parent)?;
         let path = cstr(name)?;
-        tracked.entries(parent)?;
+        tracked.mark_entries(parent)?;
         credentials::as_root();
         let pin = open_path(&dir, &path)?;
         let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
@@ -359,18 +374,19 @@ impl Volume {
             AtFlags::empty()
         };
         if !directory && stat.st_nlink <= 1 {
-            self.objects.keep_unnamed(id, &pin);
+            self.objects.prepare_last_unlink(id, &pin);
         }
-        rustix::fs::unlinkat(&*dir, &*path, flags).inspect_err(|_| self.objects.keeps_name(id))?;
-        dir.changed();
-        let last = directory || stat.st_nlink <= 1;
-        if last {
-            self.objects.orphan(id, stat.st_ino, pin);
+        rustix::fs::unlinkat(&*dir, &*path, flags)
+            .inspect_err(|_| self.objects.cancel_last_unlink(id))?;
+        dir.invalidate_entries();
+        let was_last_link = directory || stat.st_nlink <= 1;
+        if was_last_link {
+            self.objects.mark_orphan(id, stat.st_ino, pin);
         }
-        Ok((dir, last))
+        Ok((dir, was_last_link))
     }
 
-    /// Renames; `flags` as in renameat2(2).
+    /// Renames an object. `flags` is as in renameat2(2).
     pub fn rename(
         &self,
         from: (ObjectId, &OsStr),
@@ -378,7 +394,7 @@ impl Volume {
         flags: u32,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
-        if Self::hidden(to.0, to.1) {
+        if Self::is_meta_dir(to.0, to.1) {
             return done(Err(Errno::PERM));
         }
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE | libc::RENAME_WHITEOUT) != 0 {
@@ -387,9 +403,10 @@ impl Volume {
         let (moved, replaced) = match (self.lookup(from.0, from.1), self.lookup(to.0, to.1)) {
             (Ok(moved), Ok(replaced)) => (moved, Some(replaced)),
             (Ok(moved), Err(Errno::NOENT)) => (moved, None),
-            (Err(why), _) | (_, Err(why)) => return done(Err(why)),
+            (Err(err), _) | (_, Err(err)) => return done(Err(err)),
         };
-        // Two names of one file: both stay, and a resync must not hear of one that goes.
+        // Both names are links to the same file, so both remain. Replicate nothing, or a resync
+        // would treat the source name as removed.
         if replaced.is_some_and(|(id, _)| id == moved.0) {
             return done(if flags & libc::RENAME_NOREPLACE != 0 {
                 Err(Errno::EXIST)
@@ -401,20 +418,23 @@ impl Volume {
         let exchanged = replaced
             .filter(|_| flags & libc::RENAME_EXCHANGE != 0)
             .is_some_and(|(id, _)| self.is_directory(id));
-        let moves = from.0 != to.0 && (self.is_directory(moved.0) || exchanged);
-        let still = moves.then(|| self.ongoing.still());
-        let loose = if moves {
-            (self.loose(from.0).filter(|_| exchanged), self.loose(to.0))
+        let moves_directory = from.0 != to.0 && (self.is_directory(moved.0) || exchanged);
+        let move_guard = moves_directory.then(|| self.resync_state.lock_moves());
+        let unplaced = if moves_directory {
+            (
+                self.nearest_unplaced_dir(from.0).filter(|_| exchanged),
+                self.nearest_unplaced_dir(to.0),
+            )
         } else {
             (None, None)
         };
-        let held = self.objects.locks.many(&[
+        let guard = self.objects.locks.lock_many(&[
             from.0,
             to.0,
             moved.0,
             replaced.map_or(moved.0, |(id, _)| id),
         ]);
-        let crossing = match self.crossing(
+        let crossing = match self.classify_crossing(
             from,
             to,
             &moved,
@@ -423,10 +443,10 @@ impl Volume {
                 .filter(|_| flags & libc::RENAME_EXCHANGE != 0),
         ) {
             Ok(crossing) => crossing,
-            Err(why) => return done(Err(why)),
+            Err(err) => return done(Err(err)),
         };
-        let tracked = self.track();
-        match self.rename_here(
+        let tracked = self.begin_op();
+        match self.rename_local(
             from,
             to,
             flags,
@@ -434,23 +454,24 @@ impl Volume {
             crossing.as_ref(),
             &tracked,
         ) {
-            Err(why) => {
-                tracked.failed(why);
-                done(Err(why));
+            Err(err) => {
+                tracked.report_failure(err);
+                done(Err(err));
             }
-            Ok(Renamed {
+            Ok(RenameOutcome {
                 dirs: (from_dir, to_dir),
-                kept,
+                still_linked,
                 whiteout,
             }) => {
-                let ended = self.also_stable(&from_dir, Box::new(done));
-                let mut ended = self.also_stable(&to_dir, ended);
-                // It travels behind the rename, as any new object, and is then what is waited for.
+                let on_ack = self.flush_if_ack_disk(&from_dir, Box::new(done));
+                let mut on_ack = self.flush_if_ack_disk(&to_dir, on_ack);
+                // The whiteout is replicated after the rename like any new object, so the request
+                // completes with its acknowledgement.
                 let whiteout =
-                    whiteout.map(|found| (found, std::mem::replace(&mut ended, Box::new(|_| ()))));
+                    whiteout.map(|found| (found, std::mem::replace(&mut on_ack, Box::new(|_| ()))));
                 let name = |(parent, name): (ObjectId, &OsStr), dir: &Arc<OpenObject>| Name {
                     parent,
-                    name: bytes(name),
+                    name: name_to_bytes(name),
                     parent_mtime: self.dir_mtime(dir),
                 };
                 let body = Rename {
@@ -464,19 +485,21 @@ impl Volume {
                         &moved,
                         replaced.as_ref(),
                         crossing,
-                        ended,
+                        on_ack,
                     ),
-                    None => self.send_rename(body, moved, (replaced, kept), loose, ended),
+                    None => {
+                        self.send_rename(body, moved, (replaced, still_linked), unplaced, on_ack)
+                    }
                 };
                 if flags & libc::RENAME_EXCHANGE != 0 {
                     seq = [Some(moved), replaced]
                         .into_iter()
                         .flatten()
-                        .map(|moved| self.send_moved(moved))
+                        .map(|moved| self.send_exchanged_dir_mtime(moved))
                         .fold(seq, Seq::max);
                 }
-                if let Some((found, ended)) = whiteout {
-                    let new = New {
+                if let Some((found, on_ack)) = whiteout {
+                    let new = NewObject {
                         parent: from.0,
                         name: from.1,
                         mode: found.1.st_mode,
@@ -484,34 +507,37 @@ impl Volume {
                         rdev: 0,
                         target: None,
                     };
-                    seq = seq.max(self.send_born(&new, &from_dir, found, false, ended));
+                    seq = seq.max(self.send_create(&new, &from_dir, found, false, on_ack));
                 }
                 tracked.finish(seq);
-                if let Some(kept) = kept.filter(|_| self.has_border()) {
-                    self.settle(kept);
+                if let Some(still_linked) = still_linked.filter(|_| self.has_exclusions()) {
+                    self.make_local_if_fully_excluded(still_linked);
                 }
             }
         }
-        drop(held);
+        drop(guard);
         if let Some(crossing) = crossing {
-            self.tell_trees(&crossing);
+            self.refresh_subtree_exclusions(&crossing);
         }
-        drop(still);
+        drop(move_guard);
     }
 
-    fn rename_here(
+    fn rename_local(
         &self,
         from: (ObjectId, &OsStr),
         to: (ObjectId, &OsStr),
         flags: u32,
-        (moved, replaced): (Found, Option<Found>),
-        crossing: Option<&Crossing>,
-        tracked: &Tracked<'_>,
-    ) -> Sys<Renamed> {
-        let (from_dir, to_dir) = (self.objects.live(from.0)?, self.objects.live(to.0)?);
-        tracked.entries(from.0)?;
-        tracked.entries(to.0)?;
-        crossing.map_or(Ok(()), |crossing| tracked.keys(&crossing.keys))?;
+        (moved, replaced): (ObjectStat, Option<ObjectStat>),
+        crossing: Option<&BoundaryCrossing>,
+        tracked: &TrackedOp<'_>,
+    ) -> Sys<RenameOutcome> {
+        let (from_dir, to_dir) = (
+            self.objects.get_or_open(from.0)?,
+            self.objects.get_or_open(to.0)?,
+        );
+        tracked.mark_entries(from.0)?;
+        tracked.mark_entries(to.0)?;
+        crossing.map_or(Ok(()), |crossing| tracked.mark_keys(&crossing.dirty_keys))?;
         credentials::as_root();
         let exchange = flags & libc::RENAME_EXCHANGE != 0;
         if exchange {
@@ -519,10 +545,10 @@ impl Volume {
                 .into_iter()
                 .flatten()
                 .filter(is_directory)
-                .try_for_each(|(id, _)| tracked.attrs(id))?;
+                .try_for_each(|(id, _)| tracked.mark_attrs(id))?;
         }
-        let lost = replaced.filter(|_| !exchange);
-        let lost = match lost {
+        let overwritten = replaced.filter(|_| !exchange);
+        let overwritten = match overwritten {
             Some((id, _)) => {
                 let pin = open_path(&to_dir, &cstr(to.1)?)?;
                 let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
@@ -530,11 +556,11 @@ impl Volume {
             }
             None => None,
         };
-        if let Some((id, stat, pin)) = &lost
+        if let Some((id, stat, pin)) = &overwritten
             && stat.st_nlink <= 1
-            && Kind::of(stat.st_mode) != Kind::Directory
+            && Kind::from_mode(stat.st_mode) != Kind::Directory
         {
-            self.objects.keep_unnamed(*id, pin);
+            self.objects.prepare_last_unlink(*id, pin);
         }
         let renamed = rustix::fs::renameat_with(
             &*from_dir,
@@ -543,174 +569,211 @@ impl Volume {
             &*cstr(to.1)?,
             RenameFlags::from_bits_retain(flags),
         );
-        if let (Err(_), Some((id, _, _))) = (renamed, &lost) {
-            self.objects.keeps_name(*id);
+        if let (Err(_), Some((id, _, _))) = (renamed, &overwritten) {
+            self.objects.cancel_last_unlink(*id);
         }
         renamed?;
-        from_dir.changed();
-        to_dir.changed();
+        from_dir.invalidate_entries();
+        to_dir.invalidate_entries();
         self.objects
             .table
-            .change(moved.0, |entry| entry.parent = to.0);
+            .update(moved.0, |entry| entry.parent = to.0);
         if exchange && let Some((id, _)) = replaced {
-            self.objects.table.change(id, |entry| entry.parent = from.0);
+            self.objects.table.update(id, |entry| entry.parent = from.0);
         }
-        let mut kept = None;
-        if let Some((id, stat, pin)) = lost {
-            if stat.st_nlink <= 1 || Kind::of(stat.st_mode) == Kind::Directory {
-                self.objects.orphan(id, stat.st_ino, pin);
+        let mut still_linked = None;
+        if let Some((id, stat, pin)) = overwritten {
+            if stat.st_nlink <= 1 || Kind::from_mode(stat.st_mode) == Kind::Directory {
+                self.objects.mark_orphan(id, stat.st_ino, pin);
             } else {
-                kept = Some(id);
+                still_linked = Some(id);
             }
         }
         let mut whiteout = None;
         if flags & libc::RENAME_WHITEOUT != 0 {
-            let (found, local) =
-                self.enter_new(from, &from_dir, &open_path(&from_dir, &cstr(from.1)?)?)?;
-            whiteout = (!local).then_some(found);
+            let (found, is_excluded) =
+                self.register_new_object(from, &from_dir, &open_path(&from_dir, &cstr(from.1)?)?)?;
+            whiteout = (!is_excluded).then_some(found);
         }
-        Ok(Renamed {
+        Ok(RenameOutcome {
             dirs: (from_dir, to_dir),
-            kept,
+            still_linked,
             whiteout,
         })
     }
 
-    /// While a resync runs, a rename between a directory that the secondary knows and one that it does not
-    /// know becomes leaving the one (park), or arriving in the other (place).
+    /// Replicates a rename. During a resync, a rename between an in-sync directory and a dirty one
+    /// is sent as PARK (leaving the in-sync directory) or PLACE (entering it).
     ///
-    /// Why this stays right where most directories are known from the start: of a known directory the secondary
-    /// has every name, and each name is the right object, wherever the directory itself may be there. So
-    /// * known to known: both names mean the same there. What is replaced may be a directory that is known to
-    ///   nobody yet and full of what left it here: the secondary parks it.
-    /// * known to unknown: the object is parked under its id, and found there when the other directory is listed.
-    /// * unknown to known: the object is looked up by its id, wherever it is there; its old name goes, for a
-    ///   directory at once, for a file when the old directory is listed: it is unknown, so it will be.
-    /// * unknown to unknown: both will be listed.
+    /// This is correct even if most directories are in sync from the start. For an in-sync
+    /// directory, the secondary has every entry and each entry refers to the right object, wherever
+    /// the directory itself is located there. The cases are:
     ///
-    /// What never happens is that a name leaves a known directory without an operation that says so. One thing is
-    /// new: a known directory whose own place is unknown (`loose`) may there lie below what moves into it. Then
-    /// the secondary parks the nearest loose directory first; its right place is in an unknown directory.
+    /// - In sync to in sync: both names have the same meaning on the secondary. The replaced object
+    ///   may be a dirty directory that still has entries there, in which case the secondary parks
+    ///   it.
+    /// - In sync to dirty: the object is parked under its ID and found there when the resync lists
+    ///   the destination.
+    /// - Dirty to in sync: the secondary finds the object by ID. A directory loses its old name
+    ///   immediately. A file loses it when the resync lists the source, which is certain because
+    ///   the source is dirty.
+    /// - Dirty to dirty: the resync lists both directories.
+    ///
+    /// A name therefore never leaves an in-sync directory without a replicated operation.
+    ///
+    /// One special case remains: an in-sync directory whose parent is dirty (an unplaced directory)
+    /// may, on the secondary, be located below the directory that is moved into it. The secondary
+    /// then first parks the nearest unplaced ancestor, whose correct location is in a dirty
+    /// directory.
     fn send_rename(
         &self,
         body: Rename,
-        moved: Found,
-        (replaced, kept): (Option<Found>, Option<ObjectId>),
-        (loose_from, loose_to): (Option<ObjectId>, Option<ObjectId>),
-        ended: Done,
+        moved: ObjectStat,
+        (replaced, still_linked): (Option<ObjectStat>, Option<ObjectId>),
+        (unplaced_from, unplaced_to): (Option<ObjectId>, Option<ObjectId>),
+        on_ack: Completion,
     ) -> Seq {
         let (from, to) = (body.from.parent, body.to.parent);
         let exchange = body.flags & libc::RENAME_EXCHANGE != 0;
-        let local = self.objects.table.is_local(moved.0);
-        let half = |epoch: u32| (self.names_known(from, epoch), self.names_known(to, epoch));
+        let is_excluded = self.objects.table.is_local(moved.0);
+        let dirs_in_sync = |epoch: u32| {
+            (
+                self.entries_in_sync(from, epoch),
+                self.entries_in_sync(to, epoch),
+            )
+        };
         let name = |name: &Name| std::ffi::OsString::from(OsStr::from_bytes(&name.name));
         let (from_name, to_name) = (name(&body.from), name(&body.to));
-        let number = |loose: Option<ObjectId>| loose.map_or(0, |id| id.0);
-        // An exchange across the border needs two steps: first what comes here, then what goes.
+        let id_or_zero = |unplaced: Option<ObjectId>| unplaced.map_or(0, |id| id.0);
+        // An exchange between an in-sync and a dirty directory is split: first handle the object
+        // that enters the source directory, then the one that leaves it.
         if exchange && let Some(other) = replaced {
-            self.send(local, Box::new(|_| ()), |sync| match half(sync?) {
-                (true, false) => {
-                    let op = self.place(
-                        sync?,
-                        other.0,
-                        from,
-                        &from_name,
-                        &other.1,
-                        body.from.parent_mtime,
+            self.send(
+                is_excluded,
+                Box::new(|_| ()),
+                |resync_epoch| match dirs_in_sync(resync_epoch?) {
+                    (true, false) => {
+                        let op = self.place_op(
+                            resync_epoch?,
+                            other.0,
+                            from,
+                            &from_name,
+                            &other.1,
+                            body.from.parent_mtime,
+                        )?;
+                        Some(Op {
+                            offset: id_or_zero(unplaced_from),
+                            ..op
+                        })
+                    }
+                    _ => None,
+                },
+            );
+        }
+        // The replaced object may have other links in directories that are not in sync yet.
+        if let Some(still_linked) = still_linked {
+            self.send(is_excluded, Box::new(|_| ()), |resync_epoch| {
+                (dirs_in_sync(resync_epoch?) == (true, true))
+                    .then(|| Op::new(kind::PARK, still_linked).body(&body.to))
+            });
+        }
+        self.send(is_excluded, on_ack, |resync_epoch| {
+            match resync_epoch.map(dirs_in_sync) {
+                None => Some(Op::new(kind::RENAME, moved.0).body(&body)),
+                Some((true, true)) => {
+                    let unplaced = id_or_zero(unplaced_to.or(unplaced_from));
+                    Some(Op {
+                        offset: unplaced,
+                        ..Op::new(kind::RENAME, moved.0).body(&body)
+                    })
+                }
+                Some((false, false)) => None,
+                Some((true, false)) if exchange => None,
+                Some((true, false)) => Some(Op::new(kind::PARK, moved.0).body(&body.from)),
+                Some((false, true)) => {
+                    let op = self.place_op(
+                        resync_epoch?,
+                        moved.0,
+                        to,
+                        &to_name,
+                        &moved.1,
+                        body.to.parent_mtime,
                     )?;
                     Some(Op {
-                        offset: number(loose_from),
+                        offset: id_or_zero(unplaced_to),
                         ..op
                     })
                 }
-                _ => None,
-            });
-        }
-        // What is replaced may have its other names in directories that the secondary does not know yet.
-        if let Some(kept) = kept {
-            self.send(local, Box::new(|_| ()), |sync| {
-                (half(sync?) == (true, true)).then(|| Op::new(kind::PARK, kept).body(&body.to))
-            });
-        }
-        self.send(local, ended, |sync| match sync.map(half) {
-            None => Some(Op::new(kind::RENAME, moved.0).body(&body)),
-            Some((true, true)) => {
-                let loose = number(loose_to.or(loose_from));
-                Some(Op {
-                    offset: loose,
-                    ..Op::new(kind::RENAME, moved.0).body(&body)
-                })
-            }
-            Some((false, false)) => None,
-            Some((true, false)) if exchange => None,
-            Some((true, false)) => Some(Op::new(kind::PARK, moved.0).body(&body.from)),
-            Some((false, true)) => {
-                let op =
-                    self.place(sync?, moved.0, to, &to_name, &moved.1, body.to.parent_mtime)?;
-                Some(Op {
-                    offset: number(loose_to),
-                    ..op
-                })
             }
         })
     }
 
-    /// What is excluded stays here, but the directory that holds it is replicated, and has another modification time now.
-    /// The caller holds its lock.
-    pub(super) fn send_dir_time(&self, local: bool, dir: ObjectId, live: &OpenObject) -> Seq {
-        let stat = rustix::fs::fstat(live)
+    /// Replicates the modification time of `dir` after a change to an excluded entry, which is not
+    /// replicated itself. The caller holds the directory's lock.
+    pub(super) fn send_dir_time(
+        &self,
+        is_excluded: bool,
+        dir: ObjectId,
+        open_dir: &OpenObject,
+    ) -> Seq {
+        let stat = rustix::fs::fstat(open_dir)
             .ok()
-            .filter(|_| local && !self.objects.table.is_local(dir));
+            .filter(|_| is_excluded && !self.objects.table.is_local(dir));
         let Some(stat) = stat else { return 0 };
-        self.send(false, Box::new(|_| ()), |sync| {
-            sync.is_none_or(|epoch| self.content_known(dir, epoch))
-                .then(|| super::meta::attr_op(dir, &stat, 0))
+        self.send(false, Box::new(|_| ()), |resync_epoch| {
+            resync_epoch
+                .is_none_or(|epoch| self.content_in_sync(dir, epoch))
+                .then(|| super::meta::build_setattr_op(dir, &stat, 0))
         })
     }
 
-    /// xfs stamps directories that an exchange gives another parent. The secondary's kernel does so at another time.
-    fn send_moved(&self, (id, before): Found) -> Seq {
+    /// Replicates the modification time of an exchanged directory. XFS updates it when the
+    /// directory gets a new parent, and the secondary's kernel would use a different time.
+    fn send_exchanged_dir_mtime(&self, (id, before): ObjectStat) -> Seq {
         let stat = self
             .objects
             .stat(id)
             .ok()
             .filter(|stat| is_directory(&(id, before)) && mtime(stat) != mtime(&before));
         let Some(stat) = stat else { return 0 };
-        self.send(self.stays(id), Box::new(|_| ()), |sync| {
-            sync.is_none_or(|epoch| self.content_known(id, epoch))
-                .then(|| super::meta::attr_op(id, &stat, op::ATTR_OWNER_MODE))
+        self.send(self.is_unreplicated(id), Box::new(|_| ()), |resync_epoch| {
+            resync_epoch
+                .is_none_or(|epoch| self.content_in_sync(id, epoch))
+                .then(|| super::meta::build_setattr_op(id, &stat, op::ATTR_OWNER_MODE))
         })
     }
 
-    /// An object arrives under a name in a directory that the secondary of sync session `epoch` knows.
-    pub(super) fn place(
+    /// Builds the PLACE operation that gives an object a name in `parent` during resync `epoch`,
+    /// and queues the object for the resync. Returns `None` if the entries of `parent` are not in
+    /// sync.
+    pub(super) fn place_op(
         &self,
         epoch: u32,
         id: ObjectId,
         parent: ObjectId,
         name: &OsStr,
         stat: &Stat,
-        parent_mtime: crate::id::Stamp,
+        parent_mtime: crate::id::Timestamp,
     ) -> Option<Op<'static>> {
-        if !self.names_known(parent, epoch) {
+        if !self.entries_in_sync(parent, epoch) {
             return None;
         }
-        let target = (Kind::of(stat.st_mode) == Kind::Symlink)
+        let target = (Kind::from_mode(stat.st_mode) == Kind::Symlink)
             .then(|| self.readlink(id).ok())
             .flatten();
         let target = target.as_deref().map(OsStr::from_bytes);
-        let create = describe(parent, name, stat, (stat.st_mode, 0), target, parent_mtime);
-        self.arrivals.lock().push(id);
+        let create = build_create(parent, name, stat, (stat.st_mode, 0), target, parent_mtime);
+        self.resync_queue.lock().push(id);
         Some(Op::new(kind::PLACE, id).mtime(mtime(stat)).body(&create))
     }
 
-    /// Target of a symbolic link.
+    /// Returns the target of a symbolic link.
     pub fn readlink(&self, id: ObjectId) -> Sys<Vec<u8>> {
-        let live = self.objects.any_fd(id)?;
-        Ok(rustix::fs::readlinkat(&*live, c"", Vec::new())?.into_bytes())
+        let object = self.objects.open_for_metadata(id)?;
+        Ok(rustix::fs::readlinkat(&*object, c"", Vec::new())?.into_bytes())
     }
 
-    pub(super) fn dir_mtime(&self, dir: &OpenObject) -> crate::id::Stamp {
+    pub(super) fn dir_mtime(&self, dir: &OpenObject) -> crate::id::Timestamp {
         rustix::fs::fstat(dir)
             .map(|stat| mtime(&stat))
             .unwrap_or_default()
@@ -729,48 +792,48 @@ pub(super) fn open_path(dir: &OpenObject, path: &CStr) -> Sys<OwnedFd> {
 /// Runs `make`, which creates an inode in `dir`, as the caller. The kernel has already authorised
 /// the request, so a refusal can only come from credentials that the request does not carry. It is
 /// retried with the caller's supplementary groups, and then as root.
-pub(super) fn make_as(
-    who: Caller,
+pub(super) fn create_as_caller(
+    caller: Caller,
     dir: &OpenObject,
-    new: &New<'_>,
-    make: impl Fn() -> Sys<OwnedFd>,
+    new: &NewObject<'_>,
+    create: impl Fn() -> Sys<OwnedFd>,
 ) -> Sys<OwnedFd> {
-    credentials::umask(new.umask);
-    let groups_matter = new.mode & 0o2010 == 0o2010 && who.uid != 0;
+    credentials::set_umask(new.umask);
+    let groups_matter = new.mode & 0o2010 == 0o2010 && caller.uid != 0;
     let first = if groups_matter {
         Err(Errno::ACCESS)
     } else {
-        credentials::as_caller(who.uid, who.gid);
-        make()
+        credentials::as_caller(caller.uid, caller.gid);
+        create()
     };
     match first {
         Err(Errno::ACCESS) => {}
         other => return other,
     }
-    match credentials::with_groups(who.uid, who.gid, who.pid, &make) {
+    match credentials::with_groups(caller.uid, caller.gid, caller.pid, &create) {
         Err(Errno::ACCESS | Errno::PERM) => {}
         other => return other,
     }
     credentials::as_root();
-    let fd = make()?;
+    let fd = create()?;
     let parent = rustix::fs::fstat(dir)?;
     let gid = if parent.st_mode & 0o2000 != 0 {
         parent.st_gid
     } else {
-        who.gid
+        caller.gid
     };
     let mode = rustix::fs::statat(&fd, c"", AtFlags::EMPTY_PATH)?.st_mode;
-    chown(&fd, who.uid, gid)?;
-    if mode & 0o6000 != 0 && Kind::of(mode) != Kind::Symlink {
+    chown(&fd, caller.uid, gid)?;
+    if mode & 0o6000 != 0 && Kind::from_mode(mode) != Kind::Symlink {
         sys::chmod(fd.as_fd(), mode & 0o7777)?;
     }
     Ok(fd)
 }
 
-/// Makes the object and gives a descriptor of it: readable and writable for files, O_PATH otherwise.
-pub(crate) fn make(dir: &OpenObject, path: &CStr, new: &New<'_>) -> Sys<OwnedFd> {
+/// Creates the object and returns a descriptor: read-write for a regular file, `O_PATH` otherwise.
+pub(crate) fn create_inode(dir: &OpenObject, path: &CStr, new: &NewObject<'_>) -> Sys<OwnedFd> {
     let mode = Mode::from_raw_mode(new.mode & 0o7777);
-    match Kind::of(new.mode) {
+    match Kind::from_mode(new.mode) {
         Kind::File => {
             let flags =
                 OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;

@@ -1,10 +1,12 @@
-//! Outcomes that arrive from the primary, applied to this node's tree. Nothing is decided here: what cannot
-//! be applied as it was on the primary is an error, and the replica is no mirror any more.
+//! Applies the primary's operations to the secondary's tree.
+//!
+//! This module makes no decisions. An operation that cannot be applied exactly as on the primary is
+//! an error, and the replica is then no longer in sync.
 
-use super::HIDDEN;
-use super::meta::own;
-use super::names::{New, make, open_path};
-use crate::id::{ObjectId, Stamp};
+use super::META_DIR;
+use super::meta::update_owner_and_mode;
+use super::names::{NewObject, create_inode, open_path};
+use crate::id::{ObjectId, Timestamp};
 use crate::objects::{Entry, Kind, Objects, OpenObject, credentials, flags, set_mtime};
 use crate::op::{self, Create, Fallocate, Flags, Name, Rename, SetAttr, Xattr, kind};
 use crate::sys::{self, Sys, cstr};
@@ -15,82 +17,83 @@ use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-/// One frame of an operation.
+/// One received frame of an operation.
 #[derive(Clone, Copy)]
 pub struct Incoming<'a> {
     /// One of [`kind`].
     pub kind: u8,
-    /// Frame flags.
+    /// The frame flags.
     pub flags: u8,
     pub object: ObjectId,
     pub offset: u64,
-    /// Modification time of the object.
-    pub mtime: Stamp,
-    /// As in [`op::Op`].
+    /// The modification time of the object.
+    pub mtime: Timestamp,
+    /// See [`op::Op`].
     pub aux: u32,
     pub body: &'a [u8],
-    /// Data.
+    /// The data, such as written bytes or an attribute value.
     pub payload: &'a [u8],
 }
 
-/// What failed.
+/// The reason why an operation could not be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// A system call.
-    #[error("{what}: {why}")]
+    /// A system call failed.
+    #[error("{operation}: {err}")]
     System {
-        /// Which operation.
-        what: &'static str,
-        /// What the kernel said.
-        why: Errno,
+        /// The name of the failed operation.
+        operation: &'static str,
+        /// The error returned by the kernel.
+        err: Errno,
     },
-    /// The operation itself.
-    #[error("an operation makes no sense: {0}")]
-    Nonsense(String),
+    /// The operation is invalid.
+    #[error("invalid operation: {0}")]
+    ProtocolError(String),
 }
 
-/// What must be flushed before an operation counts as stable.
+/// The objects that must be flushed before an operation is stable.
 #[derive(Clone)]
-pub enum Touched {
-    /// Nothing more than what was flushed before.
+pub enum FlushSet {
+    /// No additional flush is needed.
     Nothing,
-    /// These objects.
+    /// These objects must be flushed.
     Objects(Vec<Arc<OpenObject>>),
 }
 
-pub(crate) fn told<T>(what: &'static str, result: Sys<T>) -> Result<T, ApplyError> {
-    result.map_err(|why| ApplyError::System { what, why })
+pub(crate) fn with_context<T>(operation: &'static str, result: Sys<T>) -> Result<T, ApplyError> {
+    result.map_err(|err| ApplyError::System { operation, err })
 }
 
-fn body<T: serde::de::DeserializeOwned>(op: &Incoming<'_>) -> Result<T, ApplyError> {
-    op::decode(op.body).map_err(ApplyError::Nonsense)
+fn decode_body<T: serde::de::DeserializeOwned>(op: &Incoming<'_>) -> Result<T, ApplyError> {
+    op::decode(op.body).map_err(ApplyError::ProtocolError)
 }
 
-/// A name is one component and nothing else: a hostile peer must not reach out of a directory.
-pub(crate) fn component(name: &[u8]) -> Result<CString, ApplyError> {
-    let bad = name.is_empty()
+/// Validates that `name` is a single path component, so that a hostile peer cannot escape from a
+/// directory.
+pub(crate) fn validate_component(name: &[u8]) -> Result<CString, ApplyError> {
+    let is_invalid = name.is_empty()
         || name == b"."
         || name == b".."
         || name.contains(&b'/')
         || name.len() > 255;
     match CString::new(name) {
-        Ok(name) if !bad => Ok(name),
-        _ => Err(ApplyError::Nonsense("a name that is none".into())),
+        Ok(name) if !is_invalid => Ok(name),
+        _ => Err(ApplyError::ProtocolError("invalid file name".into())),
     }
 }
 
-/// The same for a name in `dir`. What this replica keeps for itself is out of reach.
-pub(crate) fn name_in(dir: ObjectId, name: &[u8]) -> Result<CString, ApplyError> {
-    if dir == ObjectId::ROOT && name == HIDDEN.as_bytes() {
-        return Err(ApplyError::Nonsense(format!(
-            "`{HIDDEN}` is no name that a primary may use"
+/// Like [`validate_component`], for a name in `dir`. Also rejects the replica's metadata directory.
+pub(crate) fn validate_name_in(dir: ObjectId, name: &[u8]) -> Result<CString, ApplyError> {
+    if dir == ObjectId::ROOT && name == META_DIR.as_bytes() {
+        return Err(ApplyError::ProtocolError(format!(
+            "`{META_DIR}` is a reserved name"
         )));
     }
-    component(name)
+    validate_component(name)
 }
 
-/// Applies one frame. The caller keeps the order.
-pub fn apply(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
+/// Applies one frame. The caller is responsible for ordering.
+pub fn apply(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     credentials::as_root();
     match op.kind {
         kind::WRITE => write(objects, op),
@@ -103,39 +106,45 @@ pub fn apply(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError
         kind::SETXATTR | kind::REMOVEXATTR => xattr(objects, op),
         kind::FLAGS => flags(objects, op),
         kind::FSYNC => fsync(objects, op),
-        other => Err(ApplyError::Nonsense(format!("unknown operation {other}"))),
+        other => Err(ApplyError::ProtocolError(format!(
+            "unknown operation {other}"
+        ))),
     }
 }
 
-fn write(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let live = told("write", objects.live(op.object))?;
-    let fd = told("write", live.for_writing())?;
-    told(
-        "keep",
-        objects.before_content(&*live, op.offset, op.offset + op.payload.len() as u64),
+fn write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let open_object = with_context("write", objects.get_or_open(op.object))?;
+    let fd = with_context("write", open_object.writable_fd())?;
+    with_context(
+        "pre-resync snapshot",
+        objects.before_content(
+            &*open_object,
+            op.offset,
+            op.offset + op.payload.len() as u64,
+        ),
     )?;
-    told("write", crate::faults::step("apply-write"))?;
+    with_context("write", crate::faults::step("apply-write"))?;
     let mut done = 0;
     while done < op.payload.len() {
         match rustix::io::pwrite(fd, &op.payload[done..], op.offset + done as u64) {
-            Ok(0) => return told("write", Err(Errno::IO)),
+            Ok(0) => return with_context("write", Err(Errno::IO)),
             Ok(written) => done += written,
             Err(Errno::INTR) => {}
-            Err(why) => return told("write", Err(why)),
+            Err(err) => return with_context("write", Err(err)),
         }
     }
-    // A resync gives the time with the attributes.
-    if op.flags & op::MORE == 0 && op.mtime != Stamp::default() {
+    // A resync sends the modification time later, with the attributes.
+    if op.flags & op::MORE == 0 && op.mtime != Timestamp::default() {
         objects.times.set(op.object, op.mtime);
     }
-    Ok(Touched::Objects(vec![live]))
+    Ok(FlushSet::Objects(vec![open_object]))
 }
 
-fn fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let length = body::<Fallocate>(op)?.length;
-    let live = told("fallocate", objects.live(op.object))?;
-    let fd = told("fallocate", live.for_writing())?;
-    // What is collapsed or inserted moves everything behind it.
+fn fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let length = decode_body::<Fallocate>(op)?.length;
+    let open_object = with_context("fallocate", objects.get_or_open(op.object))?;
+    let fd = with_context("fallocate", open_object.writable_fd())?;
+    // Collapsing or inserting a range shifts all data after it.
     let shifts =
         op.aux as i32 & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0;
     let to = if shifts {
@@ -143,127 +152,138 @@ fn fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError
     } else {
         op.offset.saturating_add(length)
     };
-    told("keep", objects.before_content(&*live, op.offset, to))?;
-    told(
+    with_context(
+        "pre-resync snapshot",
+        objects.before_content(&*open_object, op.offset, to),
+    )?;
+    with_context(
         "fallocate",
         sys::fallocate(fd, op.aux as i32, op.offset, length),
     )?;
-    if op.mtime != Stamp::default() {
+    if op.mtime != Timestamp::default() {
         objects.times.set(op.object, op.mtime);
     }
-    Ok(Touched::Objects(vec![live]))
+    Ok(FlushSet::Objects(vec![open_object]))
 }
 
-/// The object that CREATE describes, made in `dir` under `name` and entered under `id`.
-pub(crate) fn make_new(
+/// Creates the object described by a CREATE operation in `dir` and registers it as `id`.
+pub(crate) fn create_object(
     objects: &Objects,
     dir: &OpenObject,
     id: ObjectId,
     create: &Create,
 ) -> Result<(), ApplyError> {
-    let path = name_in(dir.id, &create.name)?;
-    let (mode, mask) = create.asked;
-    let asked = mode & 0o7777 | create.mode & libc::S_IFMT;
-    credentials::umask(mask);
+    let path = validate_name_in(dir.id, &create.name)?;
+    let (mode, mask) = create.requested_mode;
+    let requested_mode = mode & 0o7777 | create.mode & libc::S_IFMT;
+    credentials::set_umask(mask);
     let target = create
         .target
         .as_ref()
         .map(|target| OsStr::from_bytes(target));
-    let new = New {
+    let new = NewObject {
         parent: create.parent,
         name: OsStr::from_bytes(&create.name),
-        mode: asked,
+        mode: requested_mode,
         umask: mask,
         rdev: create.rdev,
         target,
     };
-    told("keep", objects.before_name(dir, &path))?;
-    told("create", crate::faults::step("apply-create"))?;
-    let made = match make(dir, &path, &new) {
+    with_context("pre-resync snapshot", objects.before_name(dir, &path))?;
+    with_context("create", crate::faults::step("apply-create"))?;
+    let created = match create_inode(dir, &path, &new) {
         Err(Errno::EXIST) if has_whiteout(objects, dir, &path, create) => open_path(dir, &path),
         other => other,
     };
-    let fd = told("create", made)?;
-    let stat = told("create", rustix::fs::statat(&fd, c"", AtFlags::EMPTY_PATH))?;
-    objects.born(stat.st_ino);
-    told(
+    let fd = with_context("create", created)?;
+    let stat = with_context("create", rustix::fs::statat(&fd, c"", AtFlags::EMPTY_PATH))?;
+    objects.record_created(stat.st_ino);
+    with_context(
         "create",
-        own(fd.as_fd(), &stat, create.uid, create.gid, create.mode),
+        update_owner_and_mode(fd.as_fd(), &stat, create.uid, create.gid, create.mode),
     )?;
-    let handle = told("create", sys::name_to_handle(fd.as_fd(), c""))?;
+    let handle = with_context("create", sys::name_to_handle(fd.as_fd(), c""))?;
     objects
         .table
         .insert(id, Entry::new(handle, &stat, create.parent));
-    if Kind::of(stat.st_mode) == Kind::File {
+    if Kind::from_mode(stat.st_mode) == Kind::File {
         objects.close(id);
         objects.adopt(id, Kind::File, fd);
     }
     Ok(())
 }
 
-/// Whether the rename before has left here what `create` speaks of: in one step with it, and nobody's yet.
+/// Returns true if `create` describes a whiteout that the preceding rename has already created
+/// atomically, and that has no ID yet.
 fn has_whiteout(objects: &Objects, dir: &OpenObject, path: &CString, create: &Create) -> bool {
-    let wanted = |mode: u32, device| mode & libc::S_IFMT == libc::S_IFCHR && device == 0;
+    let is_whiteout = |mode: u32, device| mode & libc::S_IFMT == libc::S_IFCHR && device == 0;
     let present = rustix::fs::statat(dir, &**path, AtFlags::SYMLINK_NOFOLLOW);
-    let is_new = |stat: &Stat| matches!(objects.known(dir.as_fd(), dir.id, path, stat), Ok(None));
-    wanted(create.mode, create.rdev)
-        && present.is_ok_and(|stat| wanted(stat.st_mode, stat.st_rdev) && is_new(&stat))
+    let is_new = |stat: &Stat| matches!(objects.find_id(dir.as_fd(), dir.id, path, stat), Ok(None));
+    is_whiteout(create.mode, create.rdev)
+        && present.is_ok_and(|stat| is_whiteout(stat.st_mode, stat.st_rdev) && is_new(&stat))
 }
 
-fn create(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let create: Create = body(op)?;
-    let dir = told("create", objects.live(create.parent))?;
-    make_new(objects, &dir, op.object, &create)?;
+fn create(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let create: Create = decode_body(op)?;
+    let dir = with_context("create", objects.get_or_open(create.parent))?;
+    create_object(objects, &dir, op.object, &create)?;
     objects.times.set(op.object, op.mtime);
     objects.times.set(create.parent, create.parent_mtime);
     let mut touched = vec![dir];
-    if op.flags & op::STABLE != 0 && matches!(Kind::of(create.mode), Kind::File | Kind::Directory) {
-        touched.push(told("create", objects.live(op.object))?);
+    if op.flags & op::STABLE != 0
+        && matches!(Kind::from_mode(create.mode), Kind::File | Kind::Directory)
+    {
+        touched.push(with_context("create", objects.get_or_open(op.object))?);
     }
-    Ok(Touched::Objects(touched))
+    Ok(FlushSet::Objects(touched))
 }
 
-fn link(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let name: Name = body(op)?;
-    let dir = told("link", objects.live(name.parent))?;
-    link_into(objects, op.object, &dir, &name_in(dir.id, &name.name)?)?;
+fn link(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let name: Name = decode_body(op)?;
+    let dir = with_context("link", objects.get_or_open(name.parent))?;
+    link_into(
+        objects,
+        op.object,
+        &dir,
+        &validate_name_in(dir.id, &name.name)?,
+    )?;
     objects.times.set(name.parent, name.parent_mtime);
-    Ok(Touched::Objects(vec![dir]))
+    Ok(FlushSet::Objects(vec![dir]))
 }
 
-/// Another name for a known object.
+/// Creates a hard link to an existing object.
 pub(crate) fn link_into(
     objects: &Objects,
     id: ObjectId,
     dir: &OpenObject,
     path: &CString,
 ) -> Result<(), ApplyError> {
-    let object = told("link", objects.any_fd(id))?;
-    told("keep", objects.before_name(dir, path))?;
-    told(
+    let object = with_context("link", objects.open_for_metadata(id))?;
+    with_context("pre-resync snapshot", objects.before_name(dir, path))?;
+    with_context(
         "link",
         rustix::fs::linkat(&*object, c"", dir, &**path, AtFlags::EMPTY_PATH),
     )
 }
 
-fn unlink(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let name: Name = body(op)?;
-    let dir = told("unlink", objects.live(name.parent))?;
-    let path = name_in(dir.id, &name.name)?;
+fn unlink(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let name: Name = decode_body(op)?;
+    let dir = with_context("unlink", objects.get_or_open(name.parent))?;
+    let path = validate_name_in(dir.id, &name.name)?;
     let directory = op.flags & op::VARIANT != 0;
-    let stat = told(
+    let stat = with_context(
         "unlink",
         rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
     )?;
     remove(objects, &dir, &path, &stat, directory)?;
     if directory || stat.st_nlink <= 1 {
-        objects.removed(op.object, stat.st_ino);
+        objects.record_removal(op.object, stat.st_ino);
     }
     objects.times.set(name.parent, name.parent_mtime);
-    Ok(Touched::Objects(vec![dir]))
+    Ok(FlushSet::Objects(vec![dir]))
 }
 
-/// Removes a name, unless what it is has to be kept.
+/// Removes a name. The pre-resync snapshot, if there is one, preserves the object first.
 fn remove(
     objects: &Objects,
     dir: &OpenObject,
@@ -272,63 +292,67 @@ fn remove(
     directory: bool,
 ) -> Result<(), ApplyError> {
     if directory {
-        return match told("unlink", objects.keep_directory(dir, path))? {
+        return match with_context("unlink", objects.move_directory_to_snapshot(dir, path))? {
             true => Ok(()),
             false => match rustix::fs::unlinkat(dir, &**path, AtFlags::REMOVEDIR) {
                 Err(Errno::NOTEMPTY | Errno::EXIST) => {
-                    told("unlink", objects.remove_leftovers(dir, path))
+                    with_context("unlink", objects.remove_leftovers(dir, path))
                 }
-                other => told("unlink", other),
+                other => with_context("unlink", other),
             },
         };
     }
-    told("keep", objects.before_removal(dir, path, stat))?;
-    told(
+    with_context(
+        "pre-resync snapshot",
+        objects.before_removal(dir, path, stat),
+    )?;
+    with_context(
         "unlink",
         rustix::fs::unlinkat(dir, &**path, AtFlags::empty()),
     )
 }
 
-/// Both names change; what is `replaced` has to be kept.
+/// Saves both names and the `replaced` object in the pre-resync snapshot, if there is one.
 fn before_rename(
     objects: &Objects,
     (from, old): (&OpenObject, &CString),
     (to, new): (&OpenObject, &CString),
     replaced: Option<&Stat>,
 ) -> Result<(), ApplyError> {
-    told("keep", objects.before_name(from, old))?;
-    told("keep", objects.before_name(to, new))?;
+    with_context("pre-resync snapshot", objects.before_name(from, old))?;
+    with_context("pre-resync snapshot", objects.before_name(to, new))?;
     let Some(stat) = replaced else { return Ok(()) };
-    if Kind::of(stat.st_mode) != Kind::Directory {
-        return told("keep", objects.before_removal(to, new, stat));
+    if Kind::from_mode(stat.st_mode) != Kind::Directory {
+        return with_context("pre-resync snapshot", objects.before_removal(to, new, stat));
     }
-    // The rename finds nothing in its way then; it would not take anything but a directory for it.
+    // Saving a directory moves it out of the way. Do that only if the source is another directory,
+    // because the rename must fail otherwise.
     let source = rustix::fs::statat(from, &**old, AtFlags::SYMLINK_NOFOLLOW).ok();
-    let fits = source.is_some_and(|source| {
-        Kind::of(source.st_mode) == Kind::Directory && source.st_ino != stat.st_ino
+    let can_replace = source.is_some_and(|source| {
+        Kind::from_mode(source.st_mode) == Kind::Directory && source.st_ino != stat.st_ino
     });
-    if fits {
-        told("rename", objects.keep_directory(to, new)).map(drop)
+    if can_replace {
+        with_context("rename", objects.move_directory_to_snapshot(to, new)).map(drop)
     } else {
         Ok(())
     }
 }
 
-fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let rename: Rename = body(op)?;
+fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let rename: Rename = decode_body(op)?;
     let (from, to) = (
-        told("rename", objects.live(rename.from.parent))?,
-        told("rename", objects.live(rename.to.parent))?,
+        with_context("rename", objects.get_or_open(rename.from.parent))?,
+        with_context("rename", objects.get_or_open(rename.to.parent))?,
     );
     let (old, new) = (
-        name_in(from.id, &rename.from.name)?,
-        name_in(to.id, &rename.to.name)?,
+        validate_name_in(from.id, &rename.from.name)?,
+        validate_name_in(to.id, &rename.to.name)?,
     );
     let replaced = rustix::fs::statat(&*to, &*new, AtFlags::SYMLINK_NOFOLLOW).ok();
     let replaced = replaced.map(|stat| {
         (
             stat,
-            objects.known(to.as_fd(), rename.to.parent, &new, &stat),
+            objects.find_id(to.as_fd(), rename.to.parent, &new, &stat),
         )
     });
     let flags = RenameFlags::from_bits_retain(rename.flags & 7);
@@ -339,147 +363,160 @@ fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
         (&to, &new),
         replaced.as_ref().map(|(stat, _)| stat).filter(|_| replaces),
     )?;
-    let renamed = || rustix::fs::renameat_with(&*from, &*old, &*to, &*new, flags);
-    match renamed() {
+    let try_rename = || rustix::fs::renameat_with(&*from, &*old, &*to, &*new, flags);
+    match try_rename() {
         Err(Errno::NOTEMPTY | Errno::EXIST) if replaces => {
-            told("rename", objects.remove_leftovers(&*to, &new))?;
-            told("rename", renamed())?;
+            with_context("rename", objects.remove_leftovers(&*to, &new))?;
+            with_context("rename", try_rename())?;
         }
         // A directory with a project quota accepts only files of its own project.
-        Err(Errno::XDEV) if rename.from.parent == ObjectId::NAMELESS => {
-            let file = told("rename", objects.live(op.object))?;
-            told("rename", flags::inherit_project(file.as_fd(), to.as_fd()))?;
-            told("rename", renamed())?;
+        Err(Errno::XDEV) if rename.from.parent == ObjectId::STAGING => {
+            let file = with_context("rename", objects.get_or_open(op.object))?;
+            with_context("rename", flags::inherit_project(file.as_fd(), to.as_fd()))?;
+            with_context("rename", try_rename())?;
         }
-        other => told("rename", other)?,
+        other => with_context("rename", other)?,
     }
     if let Some((replaced, Ok(Some(id)))) =
         replaced.filter(|_| rename.flags & libc::RENAME_EXCHANGE == 0)
-        && (replaced.st_nlink <= 1 || Kind::of(replaced.st_mode) == Kind::Directory)
+        && (replaced.st_nlink <= 1 || Kind::from_mode(replaced.st_mode) == Kind::Directory)
         && id != op.object
     {
-        objects.removed(id, replaced.st_ino);
+        objects.record_removal(id, replaced.st_ino);
     }
-    if rename.from.parent == ObjectId::NAMELESS {
+    if rename.from.parent == ObjectId::STAGING {
         objects
             .table
-            .change(op.object, |entry| entry.parent = rename.to.parent);
+            .update(op.object, |entry| entry.parent = rename.to.parent);
     } else {
         objects
             .times
             .set(rename.from.parent, rename.from.parent_mtime);
     }
     objects.times.set(rename.to.parent, rename.to.parent_mtime);
-    Ok(Touched::Objects(vec![from, to]))
+    Ok(FlushSet::Objects(vec![from, to]))
 }
 
-fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let attr: SetAttr = body(op)?;
-    let _held = objects.locks.one(op.object);
-    let sized = op.aux & op::ATTR_SIZE != 0;
-    let live = told(
+fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let attr: SetAttr = decode_body(op)?;
+    let _guard = objects.locks.lock_one(op.object);
+    let sets_size = op.aux & op::ATTR_SIZE != 0;
+    let open_object = with_context(
         "setattr",
-        if sized {
-            objects.live(op.object)
+        if sets_size {
+            objects.get_or_open(op.object)
         } else {
-            objects.any_fd(op.object)
+            objects.open_for_metadata(op.object)
         },
     )?;
-    told("keep", objects.before_attributes(&*live))?;
-    if sized {
-        // What a call that failed has left behind also tells the size, of files that cannot be changed as well.
-        let present = told("truncate", rustix::fs::fstat(&*live))?.st_size as u64;
-        if present != attr.size {
-            let fd = told("truncate", live.for_writing())?;
-            told("keep", objects.before_size(&*live, present, attr.size))?;
-            told("truncate", rustix::fs::ftruncate(fd, attr.size))?;
+    with_context(
+        "pre-resync snapshot",
+        objects.before_attributes(&*open_object),
+    )?;
+    if sets_size {
+        // The update that follows a failed call also carries the size, even for files that cannot
+        // be modified, so truncate only if the size differs.
+        let current_size =
+            with_context("truncate", rustix::fs::fstat(&*open_object))?.st_size as u64;
+        if current_size != attr.size {
+            let fd = with_context("truncate", open_object.writable_fd())?;
+            with_context(
+                "pre-resync snapshot",
+                objects.before_size(&*open_object, current_size, attr.size),
+            )?;
+            with_context("truncate", rustix::fs::ftruncate(fd, attr.size))?;
         }
     }
     if op.aux & op::ATTR_OWNER_MODE != 0 {
-        let stat = told(
+        let stat = with_context(
             "setattr",
-            rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH),
+            rustix::fs::statat(&*open_object, c"", AtFlags::EMPTY_PATH),
         )?;
-        told(
+        with_context(
             "setattr",
-            own(live.as_fd(), &stat, attr.uid, attr.gid, attr.mode),
+            update_owner_and_mode(open_object.as_fd(), &stat, attr.uid, attr.gid, attr.mode),
         )?;
     }
     if op.aux & op::ATTR_MTIME != 0 {
         objects.times.take(op.object);
-        told("utimens", set_mtime(live.as_fd(), op.mtime))?;
+        with_context("utimens", set_mtime(open_object.as_fd(), op.mtime))?;
     } else {
         objects.times.set(op.object, op.mtime);
     }
-    touched_if_open(objects, op)
+    flush_set_for_attrs(objects, op)
 }
 
-/// Links and devices cannot be flushed by themselves: they live in their directory.
-fn touched_if_open(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let kind = objects.table.look(op.object, |entry| entry.kind);
+/// Returns the object to flush for a stable operation. Symbolic links and device nodes cannot be
+/// flushed individually; they are persisted with their directory.
+fn flush_set_for_attrs(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let kind = objects.table.with_entry(op.object, |entry| entry.kind);
     if op.flags & op::STABLE != 0 && matches!(kind, Some(Kind::File | Kind::Directory)) {
-        return Ok(Touched::Objects(vec![told(
+        return Ok(FlushSet::Objects(vec![with_context(
             "open",
-            objects.live(op.object),
+            objects.get_or_open(op.object),
         )?]));
     }
-    Ok(Touched::Nothing)
+    Ok(FlushSet::Nothing)
 }
 
-fn xattr(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let xattr: Xattr = body(op)?;
-    let object = told("xattr", objects.any_fd(op.object))?;
-    let name = told("xattr", cstr(OsStr::from_bytes(&xattr.name)))?;
-    told("keep", objects.before_attributes(&*object))?;
+fn xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let xattr: Xattr = decode_body(op)?;
+    let object = with_context("xattr", objects.open_for_metadata(op.object))?;
+    let name = with_context("xattr", cstr(OsStr::from_bytes(&xattr.name)))?;
+    with_context("pre-resync snapshot", objects.before_attributes(&*object))?;
     if op.kind == kind::SETXATTR {
-        told(
+        with_context(
             "setxattr",
             sys::set_xattr(object.as_fd(), &name, op.payload, 0),
         )?;
     } else {
         match sys::remove_xattr(object.as_fd(), &name) {
-            // An ACL that says no more than the mode is no attribute: gone already.
+            // An ACL that is equivalent to the mode is not stored as an attribute, so there is
+            // nothing to remove.
             Err(Errno::NODATA) => {}
-            other => told("removexattr", other)?,
+            other => with_context("removexattr", other)?,
         }
     }
     if object.kind != Kind::Symlink {
-        let stat = told(
+        let stat = with_context(
             "xattr",
             rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
         )?;
-        told(
+        with_context(
             "xattr",
-            own(object.as_fd(), &stat, stat.st_uid, stat.st_gid, xattr.mode),
+            update_owner_and_mode(object.as_fd(), &stat, stat.st_uid, stat.st_gid, xattr.mode),
         )?;
     }
-    touched_if_open(objects, op)
+    flush_set_for_attrs(objects, op)
 }
 
-fn flags(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-    let flags: Flags = body(op)?;
-    let _held = objects.locks.one(op.object);
-    told("flags", objects.write_time_locked(op.object))?;
-    let live = told("flags", objects.live(op.object))?;
-    told("keep", objects.before_attributes(&*live))?;
+fn flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let flags: Flags = decode_body(op)?;
+    let _guard = objects.locks.lock_one(op.object);
+    with_context("flags", objects.write_mtime_locked(op.object))?;
+    let open_object = with_context("flags", objects.get_or_open(op.object))?;
+    with_context(
+        "pre-resync snapshot",
+        objects.before_attributes(&*open_object),
+    )?;
     let mut data = flags.data.into_vec();
     data.resize(data.len().max(28), 0);
-    let _still = flags::still();
-    told(
+    let _flags_guard = flags::lock_flags();
+    with_context(
         "flags",
-        sys::inode_flags(live.as_fd(), flags.call, &mut data),
+        sys::inode_flags_ioctl(open_object.as_fd(), flags.call, &mut data),
     )?;
     objects.close(op.object);
-    touched_if_open(objects, op)
+    flush_set_for_attrs(objects, op)
 }
 
-fn fsync(objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
+fn fsync(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     if op.flags & op::VARIANT == 0 {
-        told("fsync", objects.write_time(op.object))?;
+        with_context("fsync", objects.write_mtime(op.object))?;
     }
-    Ok(Touched::Objects(vec![told(
+    Ok(FlushSet::Objects(vec![with_context(
         "fsync",
-        objects.live(op.object),
+        objects.get_or_open(op.object),
     )?]))
 }
 
@@ -488,15 +525,16 @@ mod tests {
     use super::*;
     use crate::apply::Exclude;
     use crate::op::{Bytes, Op, SyncNames};
-    use crate::resync::target::Target;
+    use crate::resync::target::ResyncTarget;
     use rustix::fs::{Mode, OFlags};
 
-    /// A peer could remove or replace what a replica keeps for itself, and so its identity.
+    /// Regression test: a peer could remove or replace the metadata directory, and with it the
+    /// replica's identity.
     #[test]
-    fn the_hidden_directory_is_no_name_of_a_peer() {
+    fn peer_cannot_modify_the_metadata_directory() {
         testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
-        std::fs::create_dir(temp.path().join(HIDDEN)).unwrap();
+        std::fs::create_dir(temp.path().join(META_DIR)).unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();
         let open = |path: &std::path::Path| {
             rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
@@ -506,9 +544,9 @@ mod tests {
         let file = objects
             .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
             .unwrap();
-        let mut target = Target::new(
+        let mut target = ResyncTarget::new(
             &objects,
-            &open(&temp.path().join(HIDDEN)),
+            &open(&temp.path().join(META_DIR)),
             Exclude::default(),
             None,
         )
@@ -516,18 +554,18 @@ mod tests {
         let name = |name: &str| Name {
             parent: ObjectId::ROOT,
             name: Bytes::from(name.as_bytes().to_vec()),
-            parent_mtime: Stamp::default(),
+            parent_mtime: Timestamp::default(),
         };
         let create = || Create {
             parent: ObjectId::ROOT,
-            name: name(HIDDEN).name,
-            asked: (libc::S_IFREG | 0o644, 0),
+            name: name(META_DIR).name,
+            requested_mode: (libc::S_IFREG | 0o644, 0),
             mode: libc::S_IFREG | 0o644,
             uid: 0,
             gid: 0,
             rdev: 0,
             target: None,
-            parent_mtime: Stamp::default(),
+            parent_mtime: Timestamp::default(),
         };
         let other = ObjectId(99);
         let moved = |from, to| {
@@ -539,14 +577,14 @@ mod tests {
         };
         let ops = [
             Op::new(kind::CREATE, other).body(&create()),
-            Op::new(kind::LINK, file).body(&name(HIDDEN)),
+            Op::new(kind::LINK, file).body(&name(META_DIR)),
             Op {
                 flags: op::VARIANT,
-                ..Op::new(kind::UNLINK, other).body(&name(HIDDEN))
+                ..Op::new(kind::UNLINK, other).body(&name(META_DIR))
             },
-            moved(HIDDEN, "mine"),
-            moved("file", HIDDEN),
-            Op::new(kind::PARK, other).body(&name(HIDDEN)),
+            moved(META_DIR, "mine"),
+            moved("file", META_DIR),
+            Op::new(kind::PARK, other).body(&name(META_DIR)),
             Op::new(kind::PLACE, other).body(&create()),
             Op {
                 flags: op::FIRST,
@@ -578,20 +616,20 @@ mod tests {
             };
             let outcomes = match kind {
                 kind::PARK | kind::PLACE | kind::SYNC_NAMES => {
-                    vec![target.step(&objects, &incoming)]
+                    vec![target.apply_resync_op(&objects, &incoming)]
                 }
                 _ => vec![
                     apply(&objects, &incoming).map(drop),
-                    target.live(&objects, &incoming).map(drop),
+                    target.apply_live(&objects, &incoming).map(drop),
                 ],
             };
             for outcome in outcomes {
                 assert!(
-                    matches!(outcome, Err(ApplyError::Nonsense(_))),
+                    matches!(outcome, Err(ApplyError::ProtocolError(_))),
                     "{kind}: {outcome:?}"
                 );
             }
-            assert!(temp.path().join(HIDDEN).is_dir() && temp.path().join("file").exists());
+            assert!(temp.path().join(META_DIR).is_dir() && temp.path().join("file").exists());
         }
     }
 }

@@ -1,12 +1,16 @@
-//! What the secondary of a session may not have, as live operations ask for it: a few hash lookups, whatever
-//! the size of the plan.
+//! The scope of a resync: which objects may differ on the secondary. Live operations query it with
+//! a few hash lookups, regardless of the size of the plan.
 //!
-//! An object is in one of three states. *Known*: the secondary has it as it is here, and every operation on it
-//! travels. *Partial*: it is there, and only marked extents or attributes may differ; what changes its data
-//! travels, because replaying the last changes on top of a compare gives the same bytes whether the compare
-//! saw them or not. *Unknown*: nothing travels before the resync has sent it, but what lies before its cursor.
+//! An object is in one of three states:
+//!
+//! - *In sync*: the secondary has an identical copy, and every operation on it is replicated.
+//! - *Partially dirty*: the secondary has the object, and only the dirty extents or attributes may
+//!   differ. Data changes are replicated, because replaying them after a comparison gives the same
+//!   bytes whether or not the comparison saw them.
+//! - *Fully dirty*: until the resync has sent the object, only writes before its cursor are
+//!   replicated.
 
-use crate::activity_log::{Aspect, DirtySet, Level, MarkKey};
+use crate::activity_log::{Aspect, DirtySet, Level, RegionKey};
 use crate::id::{IdSet, ObjectId};
 use crate::objects::Kind;
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -14,18 +18,19 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-/// The work of one resync, decided at its beginning.
+/// The work of one resync, determined when it starts.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What may differ; everything where the tracking of either side does not suffice.
+    /// The regions that may differ. Covers everything if either node's activity log is
+    /// insufficient.
     pub dirty: DirtySet,
-    /// Whether content is compared even where size and modification time are equal. Of no meaning for what the
-    /// tracking names: that is always compared.
+    /// Whether to compare content even if size and modification time are equal. Regions recorded in
+    /// the activity log are always compared.
     pub hash: bool,
 }
 
 impl Plan {
-    /// Compares all names and attributes, and the content of all files.
+    /// Returns a plan that compares all names and attributes, and the content of all files.
     pub fn everything() -> Plan {
         Plan {
             dirty: DirtySet::everything(),
@@ -33,46 +38,47 @@ impl Plan {
         }
     }
 
-    /// Compares what either side has marked since both were equal.
-    pub fn changed(here: &DirtySet, there: &DirtySet) -> Plan {
+    /// Returns a plan that compares the regions that either node has marked dirty since they were
+    /// last in sync.
+    pub fn changed(local: &DirtySet, peer: &DirtySet) -> Plan {
         Plan {
-            dirty: here.union(there),
+            dirty: local.union(peer),
             hash: true,
         }
     }
 }
 
-/// The objects that marks of one aspect name.
+/// The objects covered by the dirty regions of one aspect.
 #[derive(Debug, Default)]
-struct Marks {
+struct DirtyObjects {
     all: bool,
     objects: FxHashSet<u64>,
-    /// Coarser marks: by how many bits of the id they leave out.
+    /// Coarse regions, grouped by the number of low ID bits that they ignore.
     spans: Vec<(u32, FxHashSet<u64>)>,
 }
 
-impl Marks {
-    fn add(&mut self, key: MarkKey) {
+impl DirtyObjects {
+    fn add(&mut self, key: RegionKey) {
         let (first, last) = key.objects();
         match key.level() {
             Level::Extent | Level::Object => drop(self.objects.insert(first.0)),
             Level::All => self.all = true,
-            Level::Group | Level::Region => {
+            Level::Group | Level::LargeGroup => {
                 let bits = (last.0 - first.0 + 1).trailing_zeros();
-                let place = self
+                let index = self
                     .spans
                     .iter()
-                    .position(|(have, _)| *have == bits)
+                    .position(|(span_bits, _)| *span_bits == bits)
                     .unwrap_or_else(|| {
                         self.spans.push((bits, FxHashSet::default()));
                         self.spans.len() - 1
                     });
-                self.spans[place].1.insert(first.0 >> bits);
+                self.spans[index].1.insert(first.0 >> bits);
             }
         }
     }
 
-    fn has(&self, id: ObjectId) -> bool {
+    fn contains(&self, id: ObjectId) -> bool {
         self.all
             || self.objects.contains(&id.0)
             || self
@@ -82,34 +88,34 @@ impl Marks {
     }
 }
 
-/// The plan of one session, and what was found to differ beyond it.
+/// The plan of one session, plus the objects that were later found to differ.
 #[derive(Debug)]
 pub struct Scope {
-    /// The session.
+    /// The epoch of the session.
     pub epoch: u32,
-    /// Nothing is known from the start.
+    /// True if everything is dirty at the start.
     pub everything: bool,
-    floor: ObjectId,
-    entries: Marks,
-    attrs: Marks,
-    content: Marks,
-    /// Marked pieces of files whose other content is known: offsets of extents.
+    id_high_water: ObjectId,
+    entries: DirtyObjects,
+    attrs: DirtyObjects,
+    content: DirtyObjects,
+    /// The offsets of the dirty extents of each partially dirty file.
     extents: FxHashMap<u64, Vec<u64>>,
-    /// What the secondary did not have although the plan did not say so, or where it is in doubt.
+    /// Objects outside the plan that turned out to be missing on the secondary or that may differ.
     extra: RwLock<IdSet>,
     any_extra: AtomicBool,
 }
 
 impl Scope {
-    /// What `plan` names, for session `epoch`.
+    /// Creates the scope of `plan` for session `epoch`.
     pub fn new(epoch: u32, plan: &Plan) -> Scope {
         let mut scope = Scope {
             epoch,
             everything: plan.dirty.is_everything(),
-            floor: plan.dirty.birth_floor,
-            entries: Marks::default(),
-            attrs: Marks::default(),
-            content: Marks::default(),
+            id_high_water: plan.dirty.id_high_water,
+            entries: DirtyObjects::default(),
+            attrs: DirtyObjects::default(),
+            content: DirtyObjects::default(),
             extents: FxHashMap::default(),
             extra: RwLock::default(),
             any_extra: AtomicBool::new(false),
@@ -133,124 +139,129 @@ impl Scope {
         scope
     }
 
-    fn is_extra(&self, id: ObjectId) -> bool {
-        id > self.floor || self.doubted(id)
+    fn is_new_or_added(&self, id: ObjectId) -> bool {
+        id > self.id_high_water || self.was_marked_fully_dirty(id)
     }
 
-    /// The object was found to differ beyond the plan.
-    pub fn doubted(&self, id: ObjectId) -> bool {
+    /// Returns true if the object was added with [`Scope::mark_fully_dirty`].
+    pub fn was_marked_fully_dirty(&self, id: ObjectId) -> bool {
         self.any_extra.load(SeqCst) && self.extra.read().contains(id)
     }
 
-    /// The object is unknown from here on, whatever the plan says.
-    pub fn doubt(&self, id: ObjectId) {
+    /// Treats the object as fully dirty from now on, regardless of the plan.
+    pub fn mark_fully_dirty(&self, id: ObjectId) {
         self.extra.write().insert(id);
         self.any_extra.store(true, SeqCst);
     }
 
-    /// Whether the names in this directory may differ.
-    pub fn names(&self, dir: ObjectId) -> bool {
-        self.is_extra(dir) || self.entries.has(dir)
+    /// Returns true if the entries of this directory may differ.
+    pub fn has_dirty_entries(&self, dir: ObjectId) -> bool {
+        self.is_new_or_added(dir) || self.entries.contains(dir)
     }
 
-    /// Whether the data of this file may differ anywhere, or it may not be there.
-    pub fn unknown(&self, id: ObjectId) -> bool {
-        self.is_extra(id) || self.content.has(id)
+    /// Returns true if any of the file's data may differ, or the secondary may not have the file.
+    pub fn is_fully_dirty(&self, id: ObjectId) -> bool {
+        self.is_new_or_added(id) || self.content.contains(id)
     }
 
-    /// Whether content or attributes of this object may differ. What changes names or content changes times.
-    pub fn content(&self, id: ObjectId, kind: Kind) -> bool {
+    /// Returns true if the content or attributes of this object may differ. A change to entries or
+    /// content also changes the timestamps.
+    pub fn has_dirty_content(&self, id: ObjectId, kind: Kind) -> bool {
         let by_kind = match kind {
-            Kind::File => self.content.has(id) || self.extents.contains_key(&id.0),
-            Kind::Directory => self.entries.has(id),
+            Kind::File => self.content.contains(id) || self.extents.contains_key(&id.0),
+            Kind::Directory => self.entries.contains(id),
             Kind::Symlink | Kind::Special => false,
         };
-        by_kind || self.is_extra(id) || self.attrs.has(id)
+        by_kind || self.is_new_or_added(id) || self.attrs.contains(id)
     }
 
-    /// The offsets of the marked extents of a partial file.
+    /// Returns the offsets of the dirty extents of a partially dirty file.
     pub fn extents(&self, id: ObjectId) -> &[u64] {
         self.extents.get(&id.0).map_or(&[], |extents| extents)
     }
 }
 
-/// The resync that runs, if one does.
+/// The state that live operations share with a running resync.
 #[derive(Default)]
-pub struct Ongoing {
+pub struct ResyncState {
     pub(super) scope: RwLock<Option<Arc<Scope>>>,
-    /// Held by whatever moves a directory to another one, and by the resync while it lists one: who holds it can
-    /// say where in the tree a directory is. Taken before objects' locks.
+    /// Held while a directory is moved to another parent and while the resync lists a directory, so
+    /// the holder sees stable directory locations. Taken before object locks.
     moves: Mutex<()>,
-    /// The secondary makes files that get their name later ([`ObjectId::NAMELESS`]).
-    pub nameless: AtomicBool,
+    /// True if the secondary supports staging files that are named later ([`ObjectId::STAGING`]).
+    pub supports_staging: AtomicBool,
     /// Unnamed files that are being linked and have a copy in the staging directory of the current
     /// session's secondary. No other lock is taken while this one is held.
     pub staged: Mutex<FxHashSet<ObjectId>>,
 }
 
-impl Ongoing {
-    /// A resync begins, or learns more; until the first call of a session its secondary knows nothing.
+impl ResyncState {
+    /// Installs or replaces the scope of a resync. Until the first call in a session, everything is
+    /// considered dirty.
     pub fn begin(&self, scope: Scope) -> Arc<Scope> {
         let scope = Arc::new(scope);
         *self.scope.write() = Some(scope.clone());
         scope
     }
 
-    /// The resync is over.
+    /// Removes the scope when the resync ends.
     pub fn end(&self) {
         *self.scope.write() = None;
     }
 
-    /// Asks the scope of session `epoch`, if there is one.
-    pub(super) fn ask<T>(&self, epoch: u32, ask: impl FnOnce(&Scope) -> T) -> Option<T> {
+    /// Calls `query` with the scope of session `epoch`. Returns `None` if that session has none.
+    pub(super) fn with_scope<T>(&self, epoch: u32, query: impl FnOnce(&Scope) -> T) -> Option<T> {
         self.scope
             .read()
             .as_ref()
             .filter(|scope| scope.epoch == epoch)
-            .map(|scope| ask(scope))
+            .map(|scope| query(scope))
     }
 
-    /// Nothing moves directories until this is dropped.
-    pub fn still(&self) -> MutexGuard<'_, ()> {
+    /// Prevents directories from being moved until the guard is dropped.
+    pub fn lock_moves(&self) -> MutexGuard<'_, ()> {
         self.moves.lock()
     }
 }
 
-/// Files of which a resync has sent the beginning: writes before the cursor are sent, later ones are not yet.
+/// The resync's position in each partly sent file. Only writes before the cursor are replicated;
+/// the resync reads the rest later.
 #[derive(Default)]
 pub struct Cursors {
     any: AtomicBool,
     files: Mutex<FxHashMap<u64, FileCursor>>,
 }
 
-/// How far a resync has come in a file.
+/// The resync's position in one file.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FileCursor {
-    /// Everything before it is sent.
-    pub at: u64,
-    /// The file's layout has changed: what the secondary said about the rest no longer holds.
-    pub blind: bool,
+    /// All data before this offset has been sent.
+    pub offset: u64,
+    /// True if the file's layout has changed, which invalidates the secondary's digests for the
+    /// rest of the file.
+    pub layout_changed: bool,
 }
 
 impl Cursors {
-    /// The resync has sent everything before `at`; `None` when it is done with the file.
-    pub fn set(&self, id: ObjectId, at: Option<u64>) {
+    /// Records that all data before `offset` has been sent. `None` removes the cursor when the file
+    /// is complete.
+    pub fn set(&self, id: ObjectId, offset: Option<u64>) {
         let mut files = self.files.lock();
-        match at {
-            Some(at) => files.entry(id.0).or_default().at = at,
+        match offset {
+            Some(offset) => files.entry(id.0).or_default().offset = offset,
             None => drop(files.remove(&id.0)),
         }
         self.any.store(!files.is_empty(), SeqCst);
     }
 
-    /// No resync is in any file.
+    /// Removes all cursors.
     pub fn clear(&self) {
         let mut files = self.files.lock();
         files.clear();
         self.any.store(false, SeqCst);
     }
 
-    /// Where the resync is in the file, if it is in it.
+    /// Returns the file's cursor, or `None` if the resync is not working on the file.
     pub fn get(&self, id: ObjectId) -> Option<FileCursor> {
         if !self.any.load(SeqCst) {
             return None;
@@ -258,18 +269,20 @@ impl Cursors {
         self.files.lock().get(&id.0).copied()
     }
 
-    /// How much of a write of `length` bytes at `offset` the secondary must be told: what lies before the cursor.
-    pub fn written(&self, id: ObjectId, offset: u64, length: usize) -> Option<usize> {
-        let at = self.get(id)?.at;
-        (offset < at).then(|| length.min((at - offset) as usize))
+    /// Returns how many bytes of a write lie before the cursor and must be replicated, or `None` if
+    /// none do.
+    pub fn replicated_length(&self, id: ObjectId, offset: u64, length: usize) -> Option<usize> {
+        let cursor = self.get(id)?.offset;
+        (offset < cursor).then(|| length.min((cursor - offset) as usize))
     }
 
-    /// The file's size or holes changed. Whether the secondary must be told.
-    pub fn laid_out(&self, id: ObjectId) -> bool {
+    /// Records that the file's size or holes changed. Returns true if the change must be
+    /// replicated.
+    pub fn record_layout_change(&self, id: ObjectId) -> bool {
         self.files
             .lock()
             .get_mut(&id.0)
-            .map(|cursor| cursor.blind = true)
+            .map(|cursor| cursor.layout_changed = true)
             .is_some()
     }
 }
@@ -281,7 +294,7 @@ mod tests {
     const FILE: ObjectId = ObjectId(100);
     const DIR: ObjectId = ObjectId(5000);
 
-    fn scope(keys: &[MarkKey]) -> Scope {
+    fn scope(keys: &[RegionKey]) -> Scope {
         Scope::new(
             1,
             &Plan {
@@ -292,47 +305,56 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_speaks_of_its_objects_only() {
+    fn region_covers_only_its_own_objects() {
         let scope = scope(&[
-            MarkKey::extent(FILE, 3),
-            MarkKey::object(Aspect::Entries, DIR).at(Level::Group),
-            MarkKey::object(Aspect::Attrs, ObjectId(7)),
+            RegionKey::extent(FILE, 3),
+            RegionKey::object(Aspect::Entries, DIR).at_level(Level::Group),
+            RegionKey::object(Aspect::Attrs, ObjectId(7)),
         ]);
         assert!(
-            scope.content(FILE, Kind::File)
-                && !scope.unknown(FILE)
-                && scope.extents(FILE) == [3 * crate::limits::JOURNAL_EXTENT]
+            scope.has_dirty_content(FILE, Kind::File)
+                && !scope.is_fully_dirty(FILE)
+                && scope.extents(FILE) == [3 * crate::limits::ACTIVITY_LOG_EXTENT]
         );
-        assert!(!scope.content(ObjectId(101), Kind::File));
+        assert!(!scope.has_dirty_content(ObjectId(101), Kind::File));
         let neighbour = ObjectId(DIR.0 & !255);
         assert!(
-            scope.names(DIR) && scope.names(neighbour) && !scope.names(ObjectId(neighbour.0 - 1))
+            scope.has_dirty_entries(DIR)
+                && scope.has_dirty_entries(neighbour)
+                && !scope.has_dirty_entries(ObjectId(neighbour.0 - 1))
         );
-        // A file in a group of marked directories is none of them.
-        assert!(scope.content(neighbour, Kind::Directory) && !scope.content(neighbour, Kind::File));
+        // A region of directory entries does not cover a file whose ID is in the same group.
         assert!(
-            scope.content(ObjectId(7), Kind::Symlink)
-                && !scope.names(ObjectId(7))
-                && !scope.unknown(ObjectId(7))
+            scope.has_dirty_content(neighbour, Kind::Directory)
+                && !scope.has_dirty_content(neighbour, Kind::File)
+        );
+        assert!(
+            scope.has_dirty_content(ObjectId(7), Kind::Symlink)
+                && !scope.has_dirty_entries(ObjectId(7))
+                && !scope.is_fully_dirty(ObjectId(7))
         );
     }
 
     #[test]
-    fn young_and_doubted_objects_are_unknown() {
+    fn new_and_explicitly_marked_objects_are_fully_dirty() {
         let scope = scope(&[]);
         assert!(
-            !scope.unknown(ObjectId(10_000))
-                && scope.unknown(ObjectId(10_001))
-                && scope.names(ObjectId(10_001))
+            !scope.is_fully_dirty(ObjectId(10_000))
+                && scope.is_fully_dirty(ObjectId(10_001))
+                && scope.has_dirty_entries(ObjectId(10_001))
         );
-        assert!(!scope.names(DIR));
-        scope.doubt(DIR);
-        assert!(scope.names(DIR) && scope.content(DIR, Kind::Directory));
+        assert!(!scope.has_dirty_entries(DIR));
+        scope.mark_fully_dirty(DIR);
+        assert!(scope.has_dirty_entries(DIR) && scope.has_dirty_content(DIR, Kind::Directory));
     }
 
     #[test]
-    fn everything_is_everything() {
+    fn full_plan_makes_everything_dirty() {
         let scope = Scope::new(1, &Plan::everything());
-        assert!(scope.everything && scope.names(ObjectId::ROOT) && scope.unknown(ObjectId::ROOT));
+        assert!(
+            scope.everything
+                && scope.has_dirty_entries(ObjectId::ROOT)
+                && scope.is_fully_dirty(ObjectId::ROOT)
+        );
     }
 }

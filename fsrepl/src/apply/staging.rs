@@ -1,6 +1,6 @@
 //! Staging: sending a whole file that the secondary does not have, and then naming it atomically.
 //!
-//! The file is created in the secondary's staging directory ([`ObjectId::NAMELESS`]), filled with
+//! The file is created in the secondary's staging directory ([`ObjectId::STAGING`]), filled with
 //! ordinary operations and renamed into place, so a reader there never sees a partial file. The
 //! staging directory is emptied between sessions.
 //!
@@ -8,11 +8,11 @@
 //! the resync sends the content. The caller marks the file and its directory in the activity log
 //! before it creates the name, so the next resync repairs an interrupted transfer.
 
-use super::data::both;
-use super::meta::{self, describe};
+use super::data::split_completion;
+use super::meta::{self, build_create};
 use super::read_xattrs;
-use super::volume::{Done, Volume};
-use crate::id::{ObjectId, Seq, Stamp};
+use super::volume::{Completion, ReplicatedDir};
+use crate::id::{ObjectId, Seq, Timestamp};
 use crate::limits::FUSE_MAX_WRITE;
 use crate::objects::{Kind, credentials, flags, mtime};
 use crate::op::{self, Bytes, Flags, Name, Op, Rename, Xattr, kind};
@@ -23,7 +23,7 @@ use std::cell::Cell;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-/// The result of [`Volume::stage_chunk`].
+/// The result of [`ReplicatedDir::stage_chunk`].
 pub(super) enum Chunk {
     /// A chunk was sent; the next one starts at this offset.
     Sent(u64),
@@ -36,20 +36,20 @@ pub(super) enum Chunk {
 /// Returns the name of an object in the secondary's staging directory.
 pub(super) fn staging_name(id: ObjectId) -> Name {
     Name {
-        parent: ObjectId::NAMELESS,
+        parent: ObjectId::STAGING,
         name: Bytes::from(format!("{:016x}", id.0)),
-        parent_mtime: Stamp::default(),
+        parent_mtime: Timestamp::default(),
     }
 }
 
-impl Volume {
+impl ReplicatedDir {
     /// Sends an operation if the pair is in sync, without waiting for its acknowledgement. Returns
     /// whether `make` was called, which happens under the stream lock.
     pub(super) fn send_if_in_sync<'a>(&self, make: &dyn Fn() -> Op<'a>) -> bool {
         let in_sync = Cell::new(false);
-        self.send_data(false, Box::new(|_| ()), &|sync| {
-            in_sync.set(sync.is_none());
-            sync.is_none().then(make)
+        self.send_data(false, Box::new(|_| ()), &|resync_epoch| {
+            in_sync.set(resync_epoch.is_none());
+            resync_epoch.is_none().then(make)
         });
         in_sync.get()
     }
@@ -73,10 +73,10 @@ impl Volume {
     /// Returns false if the pair is not in sync. The caller holds the object's lock.
     pub(super) fn stage_inode(&self, id: ObjectId, on_send: impl Fn()) -> Sys<bool> {
         let (stat, staged) = (self.objects.stat(id)?, staging_name(id));
-        let target = (Kind::of(stat.st_mode) == Kind::Symlink)
+        let target = (Kind::from_mode(stat.st_mode) == Kind::Symlink)
             .then(|| self.readlink(id))
             .transpose()?;
-        let create = describe(
+        let create = build_create(
             staged.parent,
             OsStr::from_bytes(&staged.name),
             &stat,
@@ -98,10 +98,10 @@ impl Volume {
         offset: u64,
         buffer: &mut Vec<u8>,
     ) -> Sys<Chunk> {
-        if self.objects.table.look(id, |entry| entry.kind) != Some(Kind::File) {
+        if self.objects.table.with_entry(id, |entry| entry.kind) != Some(Kind::File) {
             return Ok(Chunk::End);
         }
-        let file = self.objects.live(id)?;
+        let file = self.objects.get_or_open(id)?;
         let Some(start) = next_data(&*file, offset)? else {
             return Ok(Chunk::End);
         };
@@ -127,14 +127,14 @@ impl Volume {
     /// holds the object's lock.
     pub(super) fn stage_attributes(&self, id: ObjectId) -> Sys<()> {
         let stat = self.objects.stat(id)?;
-        let is_file = Kind::of(stat.st_mode) == Kind::File;
+        let is_file = Kind::from_mode(stat.st_mode) == Kind::File;
         // The size goes first, because changing it removes `security.capability`.
         let object = if is_file {
             let fields = op::ATTR_SIZE | op::ATTR_OWNER_MODE | op::ATTR_MTIME;
-            self.send_if_in_sync(&|| meta::attr_op(id, &stat, fields));
-            self.objects.live(id)?
+            self.send_if_in_sync(&|| meta::build_setattr_op(id, &stat, fields));
+            self.objects.get_or_open(id)?
         } else {
-            self.objects.any_fd(id)?
+            self.objects.open_for_metadata(id)?
         };
         credentials::as_root();
         for (name, value) in read_xattrs(object.as_fd())? {
@@ -147,7 +147,7 @@ impl Volume {
         }
         if is_file && flags::get(&object).is_some_and(|flags| flags != 0) {
             let mut data = vec![0; 8];
-            sys::inode_flags(object.as_fd(), sys::GET_FLAGS, &mut data)?;
+            sys::inode_flags_ioctl(object.as_fd(), sys::GET_FLAGS, &mut data)?;
             let body = Flags {
                 call: sys::SET_FLAGS,
                 data: Bytes::from(data),
@@ -159,17 +159,21 @@ impl Volume {
 
     /// Makes `done` also wait until the secondary has flushed the staged copy, if the application
     /// relies on the content being durable: it has flushed the file, or the `ack` mode is `disk`.
-    fn flush_staged(&self, id: ObjectId, done: Done) -> Done {
-        let must_flush = self.objects.table.look(id, |entry| {
+    fn flush_staged(&self, id: ObjectId, done: Completion) -> Completion {
+        let must_flush = self.objects.table.with_entry(id, |entry| {
             entry.kind == Kind::File
-                && (entry.flushed_locally || self.sink.as_ref().is_some_and(|sink| sink.stable()))
+                && (entry.flushed_locally
+                    || self
+                        .sink
+                        .as_ref()
+                        .is_some_and(|sink| sink.acks_are_durable()))
         });
         if must_flush != Some(true) {
             return done;
         }
-        let (flushed, rest) = both(done);
-        self.send(false, flushed, |sync| {
-            sync.is_none().then(|| Op {
+        let (flushed, rest) = split_completion(done);
+        self.send(false, flushed, |resync_epoch| {
+            resync_epoch.is_none().then(|| Op {
                 flags: op::STABLE,
                 ..Op::new(kind::FSYNC, id)
             })
@@ -177,21 +181,21 @@ impl Volume {
         rest
     }
 
-    /// Gives a staged object the name `at` on the secondary, replacing any file of that name.
-    /// `is_new` means that the secondary did not have the object before it was staged. The caller
-    /// holds the locks of the object and the directory.
+    /// Gives a staged object the name `destination` on the secondary, replacing any file of that
+    /// name. `is_new` means that the secondary did not have the object before it was staged. The
+    /// caller holds the locks of the object and the directory.
     pub(super) fn name_staged(
         &self,
         (id, stat): (ObjectId, &Stat),
-        at: &Name,
+        destination: &Name,
         is_new: bool,
-        done: Done,
+        done: Completion,
     ) -> Seq {
         let body = Rename {
             from: staging_name(id),
             to: Name {
-                name: at.name.clone(),
-                ..*at
+                name: destination.name.clone(),
+                ..*destination
             },
             flags: 0,
         };
@@ -200,9 +204,9 @@ impl Volume {
         } else {
             done
         };
-        self.send(false, done, |sync| match sync {
+        self.send(false, done, |resync_epoch| match resync_epoch {
             None => Some(Op::new(kind::RENAME, id).body(&body)),
-            Some(epoch) => self.place_unstaged(epoch, (id, stat), at, is_new),
+            Some(epoch) => self.place_unstaged(epoch, (id, stat), destination, is_new),
         })
     }
 
@@ -211,13 +215,20 @@ impl Volume {
         &self,
         epoch: u32,
         (id, stat): (ObjectId, &Stat),
-        at: &Name,
+        destination: &Name,
         is_new: bool,
     ) -> Option<Op<'static>> {
         if is_new {
-            self.unknown_from_here(id, epoch);
+            self.mark_fully_dirty(id, epoch);
         }
-        let name = OsStr::from_bytes(&at.name);
-        self.place(epoch, id, at.parent, name, stat, at.parent_mtime)
+        let name = OsStr::from_bytes(&destination.name);
+        self.place_op(
+            epoch,
+            id,
+            destination.parent,
+            name,
+            stat,
+            destination.parent_mtime,
+        )
     }
 }

@@ -4,10 +4,10 @@
 //! exists only on the primary and nothing about it is replicated. Its first link stages it on the
 //! secondary (`staging.rs`), so no replication state has to outlive the `linkat` call.
 
-use super::meta::{Found, bytes};
-use super::names::{New, make_as};
+use super::meta::{ObjectStat, name_to_bytes};
+use super::names::{NewObject, create_as_caller};
 use super::staging::{Chunk, staging_name};
-use super::volume::{Caller, Done, Tracked, Volume};
+use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
 use crate::objects::{OpenObject, credentials, flags};
 use crate::op::{Name, Op, kind};
@@ -19,16 +19,22 @@ use std::ffi::OsStr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-impl Volume {
+impl ReplicatedDir {
     /// Creates an unnamed regular file that inherits its group, ACL and flags from `parent`.
     ///
     /// The backing file is always linkable; the kernel enforces `O_EXCL` above the mount.
     ///
     /// # Errors
     /// Those of open(2) on the backing file system.
-    pub fn tmpfile(&self, caller: Caller, parent: ObjectId, mode: u32, umask: u32) -> Sys<Found> {
-        let dir = self.objects.live(parent)?;
-        let new = New {
+    pub fn tmpfile(
+        &self,
+        caller: Caller,
+        parent: ObjectId,
+        mode: u32,
+        umask: u32,
+    ) -> Sys<ObjectStat> {
+        let dir = self.objects.get_or_open(parent)?;
+        let new = NewObject {
             parent,
             name: OsStr::new(""),
             mode,
@@ -40,7 +46,7 @@ impl Volume {
         let open = || rustix::fs::openat(&*dir, c".", flags, Mode::from_raw_mode(mode & 0o7777));
         let file = self
             .objects
-            .with_room(|| make_as(caller, &dir, &new, open))?;
+            .retry_on_no_space(|| create_as_caller(caller, &dir, &new, open))?;
         self.objects.add_orphan(parent, file)
     }
 
@@ -49,46 +55,46 @@ impl Volume {
         &self,
         id: ObjectId,
         (parent, name): (ObjectId, &OsStr),
-        done: impl FnOnce(Sys<Found>) + Send + 'static,
+        done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
         // The link would be refused, and the secondary could not remove a staged copy with these flags.
         let is_locked =
             |file: Arc<OpenObject>| flags::get(&file).unwrap_or(0) & flags::LOCKING != 0;
-        if self.objects.live(id).is_ok_and(is_locked) {
+        if self.objects.get_or_open(id).is_ok_and(is_locked) {
             return done(Err(Errno::PERM));
         }
-        if self.ongoing.nameless.load(SeqCst)
-            && self.is_outside((parent, name)) == Ok(false)
+        if self.resync_state.supports_staging.load(SeqCst)
+            && self.is_excluded_entry((parent, name)) == Ok(false)
             && self.stage_tmpfile(id) != Ok(true)
         {
             // A read error is reported when the link below tries again.
-            let _held = self.objects.locks.one(id);
+            let _guard = self.objects.locks.lock_one(id);
             self.discard_staged(id);
         }
-        let _held = self.objects.locks.many(&[id, parent]);
-        let tracked = self.track();
-        let (dir, stat, is_excluded) = match self.link_tmpfile_here(id, (parent, name), &tracked) {
+        let _guard = self.objects.locks.lock_many(&[id, parent]);
+        let tracked = self.begin_op();
+        let (dir, stat, is_excluded) = match self.link_tmpfile_local(id, (parent, name), &tracked) {
             Ok(linked) => linked,
             Err(err) => {
-                tracked.failed(err);
+                tracked.report_failure(err);
                 self.discard_staged(id);
                 return done(Err(err));
             }
         };
-        let done: Done = Box::new(move |result| done(result.map(|()| (id, stat))));
-        let done = self.also_stable(&dir, done);
+        let done: Completion = Box::new(move |result| done(result.map(|()| (id, stat))));
+        let done = self.flush_if_ack_disk(&dir, done);
         let seq = if is_excluded {
             self.discard_staged(id);
             let seq = self.send_dir_time(true, parent, &dir);
             done(Ok(()));
             seq
         } else {
-            let at = Name {
+            let destination = Name {
                 parent,
-                name: bytes(name),
+                name: name_to_bytes(name),
                 parent_mtime: self.dir_mtime(&dir),
             };
-            self.send_first_link((id, &stat), &at, done)
+            self.send_first_link((id, &stat), &destination, done)
         };
         tracked.finish(seq);
     }
@@ -96,19 +102,19 @@ impl Volume {
     /// Stages the file without blocking other operations for longer than one chunk. Returns false
     /// if the pair was not in sync throughout.
     ///
-    /// The object's lock is shared with unrelated objects, so it is released between chunks. Changes
-    /// in between, such as the writeback of a mapping, are replicated because the file is in
-    /// [`super::Ongoing::staged`].
+    /// The object's lock is shared with unrelated objects, so it is released between chunks.
+    /// Changes in between, such as the writeback of a mapping, are replicated because the file is
+    /// in [`super::ResyncState::staged`].
     fn stage_tmpfile(&self, id: ObjectId) -> Sys<bool> {
         {
-            let _held = self.objects.locks.one(id);
+            let _guard = self.objects.locks.lock_one(id);
             self.stage_inode(id, || {
-                self.ongoing.staged.lock().insert(id);
+                self.resync_state.staged.lock().insert(id);
             })?;
         }
         let (mut offset, mut buffer) = (0, Vec::new());
         loop {
-            let held = self.objects.locks.one(id);
+            let guard = self.objects.locks.lock_one(id);
             if !self.is_staged(id) {
                 return Ok(false);
             }
@@ -117,69 +123,77 @@ impl Volume {
                 Chunk::End => return self.stage_attributes(id).map(|()| true),
                 Chunk::Aborted => return Ok(false),
             }
-            drop(held);
+            drop(guard);
             crate::faults::point("tmpfile-chunk-staged");
         }
     }
 
     /// Returns true if the secondary of the current session has a staged copy of this unnamed file.
     pub(super) fn is_staged(&self, id: ObjectId) -> bool {
-        self.ongoing.staged.lock().contains(&id)
+        self.resync_state.staged.lock().contains(&id)
     }
 
     /// Removes the staged copy, if there is one. The caller holds the object's lock.
     fn discard_staged(&self, id: ObjectId) {
-        let was_staged = self.ongoing.staged.lock().remove(&id);
+        let was_staged = self.resync_state.staged.lock().remove(&id);
         if was_staged {
             self.send_if_in_sync(&|| Op::new(kind::UNLINK, id).body(&staging_name(id)));
         }
     }
 
-    /// Marks and creates the link. Returns the directory, the file's attributes and whether the
-    /// name is excluded.
-    fn link_tmpfile_here(
+    /// Marks the affected regions dirty and creates the link. Returns the directory, the file's
+    /// attributes and whether the name is excluded.
+    fn link_tmpfile_local(
         &self,
         id: ObjectId,
         (parent, name): (ObjectId, &OsStr),
-        tracked: &Tracked<'_>,
+        tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, Stat, bool)> {
-        let (file, dir) = (self.objects.any_fd(id)?, self.objects.live(parent)?);
-        let (path, is_excluded) = (cstr(name)?, self.is_outside((parent, name))?);
-        tracked.entries(parent)?;
+        let (file, dir) = (
+            self.objects.open_for_metadata(id)?,
+            self.objects.get_or_open(parent)?,
+        );
+        let (path, is_excluded) = (cstr(name)?, self.is_excluded_entry((parent, name))?);
+        tracked.mark_entries(parent)?;
         if !is_excluded {
-            tracked.keys(&self.weigh(id)?.0)?;
+            tracked.mark_keys(&self.plan_inbound_transfer(id)?.0)?;
         }
         credentials::as_root();
         self.objects.link_orphan(id, parent, is_excluded, || {
             rustix::fs::linkat(&*file, c"", &*dir, &*path, AtFlags::EMPTY_PATH)
         })?;
-        dir.changed();
+        dir.invalidate_entries();
         if is_excluded {
-            self.objects.outside.met(id, parent, name);
+            self.objects.outside.insert(id, parent, name);
         }
         Ok((dir, self.objects.stat(id)?, is_excluded))
     }
 
     /// Replicates the first link. The caller holds the locks of the file and the directory and has
     /// marked both, so a resync that starts from here on cannot complete before this returns.
-    fn send_first_link(&self, (id, stat): (ObjectId, &Stat), at: &Name, done: Done) -> Seq {
-        let was_staged = self.ongoing.staged.lock().remove(&id);
+    fn send_first_link(
+        &self,
+        (id, stat): (ObjectId, &Stat),
+        destination: &Name,
+        done: Completion,
+    ) -> Seq {
+        let was_staged = self.resync_state.staged.lock().remove(&id);
         if was_staged {
-            return self.name_staged((id, stat), at, true, done);
+            return self.name_staged((id, stat), destination, true, done);
         }
         let in_sync = Cell::new(false);
-        self.send(false, Box::new(|_| ()), |sync| {
-            in_sync.set(sync.is_none());
-            self.place_unstaged(sync?, (id, stat), at, true)
+        self.send(false, Box::new(|_| ()), |resync_epoch| {
+            in_sync.set(resync_epoch.is_none());
+            self.place_unstaged(resync_epoch?, (id, stat), destination, true)
         });
         if !in_sync.get() {
             return self.send(false, done, |_| None);
         }
         // A resync completed after the attempt to stage, or that attempt failed.
-        if matches!(self.weigh(id), Ok((_, false))) {
-            self.send_new(id, at, done)
+        if matches!(self.plan_inbound_transfer(id), Ok((_, false))) {
+            self.send_new_object(id, destination, done)
         } else {
-            self.leave_to_resync(done)
+            self.defer_to_resync(done)
         }
     }
 }

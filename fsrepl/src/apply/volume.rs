@@ -1,9 +1,9 @@
-//! The primary's side of a replicated directory: every change an application asks for, applied locally
-//! under the object's lock, and its outcome handed on in the same order.
+//! The primary's side of a replicated directory. Each change is applied locally under the object's
+//! lock, and its outcome is submitted for replication in the same order.
 
-use super::scope::{Cursors, Ongoing};
-use super::{Exclude, HIDDEN};
-use crate::activity_log::{self, ActivityLog, MarkKey};
+use super::scope::{Cursors, ResyncState};
+use super::{Exclude, META_DIR};
+use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::id::{ObjectId, Seq};
 use crate::objects::{Kind, Objects};
 use crate::op::Op;
@@ -15,96 +15,103 @@ use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::sync::Arc;
 
-/// Who asks.
+/// The credentials of the thread that issued a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// File system uid.
+    /// The file system UID.
     pub uid: u32,
-    /// File system gid.
+    /// The file system GID.
     pub gid: u32,
-    /// Thread id, for its supplementary groups.
+    /// The thread ID, used to look up supplementary groups.
     pub pid: u32,
 }
 
 impl Caller {
-    /// In place of uid and gid where idmapped mounts are allowed, through whichever mount the request comes (`FUSE_INVALID_UIDGID`).
-    pub const UNNAMED: u32 = u32::MAX;
-    /// The kernel's overflow uid and gid: nobody.
+    /// The UID and GID that the kernel sends when idmapped mounts are allowed, whichever mount the
+    /// request came through (`FUSE_INVALID_UIDGID`).
+    pub const INVALID_ID: u32 = u32::MAX;
+    /// The kernel's overflow UID and GID (user `nobody`).
     pub const UNPRIVILEGED: (u32, u32) = (65534, 65534);
 
-    /// With the ids of his process where the request has none. The kernel has checked his rights; who he is decides about set-id bits,
-    /// reserved blocks and `trusted.*`, so one who cannot be found is nobody.
-    pub fn identified(self) -> Caller {
-        if self.uid != Caller::UNNAMED {
+    /// Fills in the IDs from the calling process if the request carries none.
+    ///
+    /// The kernel has already checked permissions. The IDs only affect set-ID bits, reserved blocks
+    /// and `trusted.*` attributes, so a process that cannot be found is treated as unprivileged.
+    pub fn with_resolved_ids(self) -> Caller {
+        if self.uid != Caller::INVALID_ID {
             return self;
         }
         let (uid, gid) =
-            crate::objects::credentials::ids_of(self.pid).unwrap_or(Caller::UNPRIVILEGED);
+            crate::objects::credentials::thread_fs_ids(self.pid).unwrap_or(Caller::UNPRIVILEGED);
         Caller { uid, gid, ..self }
     }
 }
 
-/// What ends a request: called once, when the outcome is where the `ack` mode wants it, or with the error
-/// the application must see.
-pub type Done = Box<dyn FnOnce(Sys<()>) + Send>;
+/// The completion callback of a request. It is called once, either when the `ack` mode is satisfied
+/// or with the error to return to the application.
+pub type Completion = Box<dyn FnOnce(Sys<()>) + Send>;
 
-/// Where outcomes go.
+/// The destination of the operations to replicate.
 pub trait ReplicationSink: Send + Sync {
-    /// Gives the operation its place in the order and sends it as the state of replication demands. `make`
-    /// is told the sync session while a resync is running (see [`Volume`]), and may then answer that the
-    /// secondary need not know.
-    /// Returns the operation's sequence number, or the highest one given so far where it got none.
-    fn submit<'a>(&self, done: Done, make: &dyn Fn(Option<u32>) -> Option<Op<'a>>) -> Seq;
-    /// Whether an acknowledgement means stable storage.
-    fn stable(&self) -> bool;
-    /// Ends the session, if there is one: what comes now is for the next resync. In words, and stable.
-    fn part(&self, why: &str, code: &'static str);
+    /// Assigns the operation its sequence number and sends it as the replication state requires.
+    ///
+    /// During a resync, `build_op` receives the session's epoch and may return `None` if the
+    /// secondary does not need the operation. Returns the operation's sequence number or, if it got
+    /// none, the highest one assigned so far.
+    fn submit<'a>(&self, done: Completion, build_op: &dyn Fn(Option<u32>) -> Option<Op<'a>>)
+    -> Seq;
+    /// Returns true if an acknowledgement implies that the data is on stable storage.
+    fn acks_are_durable(&self) -> bool;
+    /// Ends the session, if there is one, and leaves further changes to the next resync. `reason`
+    /// is the human-readable text and `code` the stable reason code.
+    fn disconnect(&self, reason: &str, code: &'static str);
 }
 
-/// One replicated directory on the node where the application runs.
-pub struct Volume {
+/// A replicated directory on the primary, where the application runs.
+pub struct ReplicatedDir {
     pub objects: Objects,
-    /// What stays local.
+    /// The patterns of names that are not replicated.
     pub exclude: Exclude,
-    /// The write-ahead dirty set; none without replication.
+    /// The activity log, or `None` without replication.
     pub activity_log: Option<Arc<ActivityLog>>,
-    /// Replication; none without it.
+    /// The replication stream, or `None` without replication.
     pub sink: Option<Arc<dyn ReplicationSink>>,
-    /// Objects that came from directories the resync has not reached into ones that it has: it must look
-    /// after them.
-    pub arrivals: Mutex<Vec<ObjectId>>,
-    /// How far the resync has come in files that it sends in pieces.
+    /// Objects that the running resync must visit, such as those moved from a dirty directory into
+    /// one that is already in sync.
+    pub resync_queue: Mutex<Vec<ObjectId>>,
+    /// The resync's position in the files that it sends in chunks.
     pub cursors: Cursors,
-    /// What the secondary may not have, while a resync runs.
-    pub ongoing: Ongoing,
+    /// The scope of the running resync and related state.
+    pub resync_state: ResyncState,
     /// The first failed writeback of a mapping that `understudy sync` has not reported yet.
     pub writeback_error: Mutex<Option<(ObjectId, Errno)>>,
 }
 
-/// The marks of one operation, made before the system call and kept until it has its number.
-pub(super) struct Tracked<'a>(Option<activity_log::LoggedOp<'a>>);
+/// The activity log guard of one operation. Regions are marked before the system call and stay
+/// protected until the operation has its sequence number.
+pub(super) struct TrackedOp<'a>(Option<activity_log::LoggedOp<'a>>);
 
-impl Tracked<'_> {
+impl TrackedOp<'_> {
     fn mark(
         &self,
         mark: impl FnOnce(&activity_log::LoggedOp<'_>) -> std::io::Result<()>,
     ) -> Sys<()> {
         let Some(op) = &self.0 else { return Ok(()) };
-        mark(op).map_err(|why| {
-            tracing::error!(%why, "change tracking cannot be written: the change is refused");
+        mark(op).map_err(|err| {
+            tracing::error!(%err, "failed to write the activity log: the change is refused");
             Errno::IO
         })
     }
 
-    pub(super) fn extent(&self, id: ObjectId, offset: u64, length: u64) -> Sys<()> {
+    pub(super) fn mark_extent(&self, id: ObjectId, offset: u64, length: u64) -> Sys<()> {
         self.mark(|op| op.mark_extent(id, offset, length))
     }
 
-    pub(super) fn entries(&self, directory: ObjectId) -> Sys<()> {
+    pub(super) fn mark_entries(&self, directory: ObjectId) -> Sys<()> {
         self.mark(|op| op.mark_entries(directory))
     }
 
-    pub(super) fn keys(&self, keys: &[MarkKey]) -> Sys<()> {
+    pub(super) fn mark_keys(&self, keys: &[RegionKey]) -> Sys<()> {
         if keys.is_empty() {
             Ok(())
         } else {
@@ -112,21 +119,21 @@ impl Tracked<'_> {
         }
     }
 
-    pub(super) fn attrs(&self, id: ObjectId) -> Sys<()> {
+    pub(super) fn mark_attrs(&self, id: ObjectId) -> Sys<()> {
         self.mark(|op| op.mark_attrs(id))
     }
 
-    /// The system call failed. Mostly it changed nothing; after an error of the disk nobody knows, and what is
-    /// marked now stays marked in this run.
-    pub(super) fn failed(&self, why: Errno) {
-        if why == Errno::IO
+    /// Reports that the system call failed. Most errors mean that nothing changed. After `EIO` the
+    /// state is unknown, so all dirty regions stay dirty for the rest of this run.
+    pub(super) fn report_failure(&self, err: Errno) {
+        if err == Errno::IO
             && let Some(op) = &self.0
         {
-            op.doubt();
+            op.report_unknown_outcome();
         }
     }
 
-    /// The change is made and has this number.
+    /// Completes the operation with its sequence number.
     pub(super) fn finish(self, seq: Seq) {
         if let Some(op) = self.0 {
             op.finish(seq);
@@ -134,55 +141,58 @@ impl Tracked<'_> {
     }
 }
 
-impl Volume {
-    /// Without replication and change tracking, until those are set.
-    pub fn new(objects: Objects, exclude: Exclude) -> Volume {
-        let (arrivals, cursors, ongoing) = Default::default();
-        Volume {
+impl ReplicatedDir {
+    /// Creates a directory without replication and without an activity log. Both can be set
+    /// afterwards.
+    pub fn new(objects: Objects, exclude: Exclude) -> ReplicatedDir {
+        let (resync_queue, cursors, resync_state) = Default::default();
+        ReplicatedDir {
             objects,
             exclude,
             activity_log: None,
             sink: None,
-            arrivals,
+            resync_queue,
             cursors,
-            ongoing,
+            resync_state,
             writeback_error: Mutex::default(),
         }
     }
 
-    /// Begins an operation.
-    pub(super) fn track(&self) -> Tracked<'_> {
-        Tracked(
+    /// Begins an operation in the activity log.
+    pub(super) fn begin_op(&self) -> TrackedOp<'_> {
+        TrackedOp(
             self.activity_log
                 .as_ref()
                 .map(|activity_log| activity_log.begin()),
         )
     }
 
-    /// The disk refused to keep something: whatever is marked now stays marked in this run.
-    pub(super) fn doubt(&self) {
-        self.track().failed(Errno::IO);
+    /// Reports that the disk failed to persist data. All dirty regions stay dirty for the rest of
+    /// this run.
+    pub(super) fn report_disk_error(&self) {
+        self.begin_op().report_failure(Errno::IO);
     }
 
-    /// Hands the outcome of a local change on. The caller holds the locks of the objects concerned.
+    /// Submits the outcome of a local change for replication, unless `is_excluded` is set. The
+    /// caller holds the locks of the affected objects.
     pub(super) fn send(
         &self,
-        local: bool,
-        done: Done,
-        make: impl Fn(Option<u32>) -> Option<Op<'static>>,
+        is_excluded: bool,
+        done: Completion,
+        build_op: impl Fn(Option<u32>) -> Option<Op<'static>>,
     ) -> Seq {
-        self.send_data(local, done, &make)
+        self.send_data(is_excluded, done, &build_op)
     }
 
-    /// As [`Volume::send`], for operations that carry borrowed data.
+    /// Like [`ReplicatedDir::send`], for operations that carry borrowed data.
     pub(super) fn send_data<'a>(
         &self,
-        local: bool,
-        done: Done,
-        make: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
+        is_excluded: bool,
+        done: Completion,
+        build_op: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
     ) -> Seq {
         match &self.sink {
-            Some(sink) if !local => sink.submit(done, make),
+            Some(sink) if !is_excluded => sink.submit(done, build_op),
             _ => {
                 done(Ok(()));
                 0
@@ -192,156 +202,167 @@ impl Volume {
 
     /// Returns true if changes to this object are not replicated: it is excluded, or it has no name
     /// and is not being staged for its first link.
-    pub(crate) fn stays(&self, id: ObjectId) -> bool {
+    pub(crate) fn is_unreplicated(&self, id: ObjectId) -> bool {
         self.objects.table.is_local(id) || self.objects.is_orphan(id) && !self.is_staged(id)
     }
 
-    /// Whether a name is (to be) excluded.
-    pub(super) fn name_stays(&self, parent: ObjectId, dir: BorrowedFd<'_>, name: &OsStr) -> bool {
+    /// Returns true if `name` in `parent` is excluded from replication, whether or not it exists.
+    pub(super) fn is_name_excluded(
+        &self,
+        parent: ObjectId,
+        dir: BorrowedFd<'_>,
+        name: &OsStr,
+    ) -> bool {
         self.objects.table.is_local(parent) || self.exclude.matches(dir, name)
     }
 
-    /// Whether the secondary of sync session `epoch` knows the names in `dir`.
-    pub(crate) fn names_known(&self, dir: ObjectId, epoch: u32) -> bool {
+    /// Returns true if the entries of `dir` are in sync in session `epoch`.
+    pub(crate) fn entries_in_sync(&self, dir: ObjectId, epoch: u32) -> bool {
         match self
             .objects
             .table
-            .look(dir, |entry| entry.names_epoch == epoch)
+            .with_entry(dir, |entry| entry.names_epoch == epoch)
         {
             Some(true) => true,
             Some(false) => self
-                .ongoing
-                .ask(epoch, |scope| !scope.names(dir))
+                .resync_state
+                .with_scope(epoch, |scope| !scope.has_dirty_entries(dir))
                 .unwrap_or(false),
             None => false,
         }
     }
 
-    /// Whether the secondary of sync session `epoch` has the content and the attributes of `id`.
-    pub(crate) fn content_known(&self, id: ObjectId, epoch: u32) -> bool {
+    /// Returns true if the content and attributes of `id` are in sync in session `epoch`.
+    pub(crate) fn content_in_sync(&self, id: ObjectId, epoch: u32) -> bool {
         match self
             .objects
             .table
-            .look(id, |entry| (entry.content_epoch == epoch, entry.kind))
+            .with_entry(id, |entry| (entry.content_epoch == epoch, entry.kind))
         {
             Some((true, _)) => true,
             Some((false, kind)) => self
-                .ongoing
-                .ask(epoch, |scope| !scope.content(id, kind))
+                .resync_state
+                .with_scope(epoch, |scope| !scope.has_dirty_content(id, kind))
                 .unwrap_or(false),
             None => false,
         }
     }
 
-    /// Whether the secondary of sync session `epoch` has the file `id`, and changes of its data can be applied
-    /// there although marked parts of it differ.
-    pub(crate) fn data_known(&self, id: ObjectId, epoch: u32) -> bool {
-        self.content_known(id, epoch)
+    /// Returns true if the secondary of session `epoch` has the file `id` and can apply data
+    /// changes to it, even if some extents are still dirty.
+    pub(crate) fn can_replicate_data(&self, id: ObjectId, epoch: u32) -> bool {
+        self.content_in_sync(id, epoch)
             || self
-                .ongoing
-                .ask(epoch, |scope| !scope.unknown(id))
+                .resync_state
+                .with_scope(epoch, |scope| !scope.is_fully_dirty(id))
                 .unwrap_or(false)
     }
 
-    /// The secondary of sync session `epoch` has nothing of this object, whatever the plan says, and the resync looks after it.
-    pub(super) fn unknown_from_here(&self, id: ObjectId, epoch: u32) {
-        self.ongoing.ask(epoch, |scope| scope.doubt(id));
-        self.arrivals.lock().push(id);
+    /// Marks an object that the secondary of session `epoch` lacks as fully dirty, regardless of
+    /// the plan, and queues it for the resync.
+    pub(super) fn mark_fully_dirty(&self, id: ObjectId, epoch: u32) {
+        self.resync_state
+            .with_scope(epoch, |scope| scope.mark_fully_dirty(id));
+        self.resync_queue.lock().push(id);
     }
 
-    /// A change that shifts data makes worthless what is known of a file in parts: it is compared from the
-    /// beginning.
-    pub(super) fn shifted(&self, id: ObjectId, epoch: u32) {
-        self.ongoing.ask(epoch, |scope| scope.doubt(id));
+    /// Restarts the resync of a file from the beginning, because a change has shifted its data and
+    /// invalidated the partial progress.
+    pub(super) fn restart_file_resync(&self, id: ObjectId, epoch: u32) {
+        self.resync_state
+            .with_scope(epoch, |scope| scope.mark_fully_dirty(id));
         self.cursors.set(id, None);
-        self.arrivals.lock().push(id);
+        self.resync_queue.lock().push(id);
     }
 
-    /// The directory that holds `dir` now; the one in the table may be older.
+    /// Returns the current parent of `dir`. The parent recorded in the object table may be out of
+    /// date.
     pub(crate) fn parent_of(&self, dir: ObjectId) -> Sys<ObjectId> {
-        let live = self.objects.live(dir)?;
+        let object = self.objects.get_or_open(dir)?;
         crate::objects::credentials::as_root();
-        let handle = sys::name_to_handle(live.as_fd(), c"..")?;
+        let handle = sys::name_to_handle(object.as_fd(), c"..")?;
         let hint = self
             .objects
             .table
-            .look(dir, |entry| entry.parent)
+            .with_entry(dir, |entry| entry.parent)
             .unwrap_or(ObjectId::ROOT);
         if self
             .objects
             .table
-            .look(hint, |entry| entry.handle == handle)
+            .with_entry(hint, |entry| entry.handle == handle)
             == Some(true)
         {
             return Ok(hint);
         }
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let above = rustix::fs::openat(&*live, c"..", flags, Mode::empty())?;
-        let stat = rustix::fs::statat(&above, c"", AtFlags::EMPTY_PATH)?;
+        let parent_fd = rustix::fs::openat(&*object, c"..", flags, Mode::empty())?;
+        let stat = rustix::fs::statat(&parent_fd, c"", AtFlags::EMPTY_PATH)?;
         let parent = self
             .objects
-            .identify(above.as_fd(), ObjectId::ROOT, c"", &stat)?;
+            .identify(parent_fd.as_fd(), ObjectId::ROOT, c"", &stat)?;
         self.objects
             .table
-            .change(dir, |entry| entry.parent = parent);
+            .update(dir, |entry| entry.parent = parent);
         Ok(parent)
     }
 
-    /// What has this id. File servers come by it, when the kernel has forgotten the object or never met it. ESTALE when it is
-    /// gone, and for what is no part of the tree.
-    pub fn by_id(&self, id: ObjectId) -> Sys<(ObjectId, Stat)> {
+    /// Looks up an object by ID. File servers use this for objects that the kernel has forgotten or
+    /// never seen. Returns `ESTALE` if the object no longer exists or is not part of the tree.
+    pub fn lookup_by_id(&self, id: ObjectId) -> Sys<(ObjectId, Stat)> {
         if id != ObjectId::ROOT && id < ObjectId::FIRST || self.objects.is_orphan(id) {
             return Err(Errno::STALE);
         }
-        let live = self.objects.any_fd(id)?;
+        let object = self.objects.open_for_metadata(id)?;
         crate::objects::credentials::as_root();
-        // What a resync that broke off has set aside keeps its id.
-        if self.exclude.path_of(live.as_fd()).starts_with(HIDDEN) {
+        // Objects parked by an interrupted resync keep their IDs.
+        if self.exclude.path_of(object.as_fd()).starts_with(META_DIR) {
             return Err(Errno::STALE);
         }
-        let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
+        let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
         self.objects.overlay(id, &mut stat);
         Ok((id, stat))
     }
 
-    /// The directory that holds `dir`, for whoever came to `dir` by its id.
-    pub fn above(&self, dir: ObjectId) -> Sys<(ObjectId, Stat)> {
-        self.by_id(dir)?;
-        self.by_id(self.parent_of(dir)?)
+    /// Looks up the parent of a directory that was reached by ID.
+    pub fn lookup_parent(&self, dir: ObjectId) -> Sys<(ObjectId, Stat)> {
+        self.lookup_by_id(dir)?;
+        self.lookup_by_id(self.parent_of(dir)?)
     }
 
-    /// The directories from `dir` up to the root, `dir` first. The caller keeps them [`Ongoing::still`].
-    pub(crate) fn chain(&self, dir: ObjectId) -> Sys<Vec<ObjectId>> {
+    /// Returns the directories from `dir` up to the root, starting with `dir`. The caller holds
+    /// [`ResyncState::lock_moves`].
+    pub(crate) fn ancestors(&self, dir: ObjectId) -> Sys<Vec<ObjectId>> {
         let mut chain = vec![dir];
-        let mut at = dir;
-        while at != ObjectId::ROOT {
-            at = self.parent_of(at)?;
-            if chain.contains(&at) {
+        let mut current = dir;
+        while current != ObjectId::ROOT {
+            current = self.parent_of(current)?;
+            if chain.contains(&current) {
                 return Err(Errno::LOOP);
             }
-            chain.push(at);
+            chain.push(current);
         }
         Ok(chain)
     }
 
-    /// The nearest directory from `dir` upwards whose own place the secondary of the running resync does not
-    /// know: there it may be anywhere, even below what is about to be moved into `dir`.
-    pub(super) fn loose(&self, dir: ObjectId) -> Option<ObjectId> {
+    /// Returns the nearest directory, from `dir` upwards, whose parent is dirty in the running
+    /// resync. On the secondary it may be located anywhere, even below the directory that is about
+    /// to be moved into `dir`.
+    pub(super) fn nearest_unplaced_dir(&self, dir: ObjectId) -> Option<ObjectId> {
         let scope = self
-            .ongoing
+            .resync_state
             .scope
             .read()
             .clone()
             .filter(|scope| !scope.everything)?;
-        let chain = self.chain(dir).ok()?;
+        let chain = self.ancestors(dir).ok()?;
         chain
             .windows(2)
-            .find(|pair| !self.names_known(pair[1], scope.epoch))
+            .find(|pair| !self.entries_in_sync(pair[1], scope.epoch))
             .map(|pair| pair[0])
     }
 
-    /// Whether this object is a directory.
+    /// Returns true if the object is a directory.
     pub(super) fn is_directory(&self, id: ObjectId) -> bool {
-        self.objects.table.look(id, |entry| entry.kind) == Some(Kind::Directory)
+        self.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory)
     }
 }

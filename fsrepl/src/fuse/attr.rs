@@ -1,17 +1,17 @@
-//! Between the kernel's words and ours: attributes, errors, times.
+//! Conversions of attributes, errors and timestamps to and from their FUSE representation.
 
-use crate::id::{ObjectId, Stamp};
+use crate::id::{ObjectId, Timestamp};
 use fuser::{Errno as FuseErrno, FileAttr, FileType, INodeNo, TimeOrNow};
 use rustix::fs::{Stat, Timespec, UTIME_NOW, UTIME_OMIT};
 use rustix::io::Errno;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Errors pass through unchanged: the application sees what the file system beneath said.
+/// Converts an error without changing it, so the application sees the backing file system's error.
 pub fn errno(errno: Errno) -> FuseErrno {
     FuseErrno::from_i32(errno.raw_os_error())
 }
 
-fn time(sec: i64, nsec: i64) -> SystemTime {
+fn to_system_time(sec: i64, nsec: i64) -> SystemTime {
     if sec >= 0 {
         UNIX_EPOCH + Duration::new(sec as u64, nsec as u32)
     } else {
@@ -20,19 +20,19 @@ fn time(sec: i64, nsec: i64) -> SystemTime {
 }
 
 /// Converts to the `timespec` form, in which nanoseconds count forwards even before 1970.
-fn stamp(time: SystemTime) -> Stamp {
+fn to_stamp(time: SystemTime) -> Timestamp {
     const NANOS_PER_SEC: i128 = 1_000_000_000;
     let nanos = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => after.as_nanos() as i128,
         Err(before) => -(before.duration().as_nanos() as i128),
     };
-    Stamp {
+    Timestamp {
         sec: nanos.div_euclid(NANOS_PER_SEC) as i64,
         nsec: nanos.rem_euclid(NANOS_PER_SEC) as u32,
     }
 }
 
-/// Argument of utimensat(2).
+/// Converts a timestamp to an argument of utimensat(2).
 pub fn timespec(time: Option<TimeOrNow>) -> Timespec {
     match time {
         None => Timespec {
@@ -44,7 +44,7 @@ pub fn timespec(time: Option<TimeOrNow>) -> Timespec {
             tv_nsec: UTIME_NOW as _,
         },
         Some(TimeOrNow::SpecificTime(time)) => {
-            let stamp = stamp(time);
+            let stamp = to_stamp(time);
             Timespec {
                 tv_sec: stamp.sec,
                 tv_nsec: stamp.nsec as _,
@@ -53,7 +53,7 @@ pub fn timespec(time: Option<TimeOrNow>) -> Timespec {
     }
 }
 
-/// Type for the kernel.
+/// Returns the FUSE file type of `mode`.
 pub fn file_type(mode: u32) -> FileType {
     use rustix::fs::FileType as Type;
     match Type::from_raw_mode(mode) {
@@ -67,43 +67,44 @@ pub fn file_type(mode: u32) -> FileType {
     }
 }
 
-/// Device number in the kernel's 32-bit form.
-fn rdev(dev: u64) -> u32 {
+/// Encodes a device number in the kernel's 32-bit form.
+fn encode_rdev(dev: u64) -> u32 {
     let (major, minor) = (rustix::fs::major(dev), rustix::fs::minor(dev));
     (minor & 0xff) | (major << 8) | ((minor & !0xff) << 12)
 }
 
-/// Device number from the kernel's 32-bit form.
-pub fn device(rdev: u32) -> u64 {
+/// Decodes a device number from the kernel's 32-bit form.
+pub fn decode_rdev(rdev: u32) -> u64 {
     rustix::fs::makedev(
         (rdev >> 8) & 0xfff,
         (rdev & 0xff) | ((rdev >> 12) & 0xf_ff00),
     )
 }
 
-/// Attributes for the kernel.
+/// Converts `stat` to FUSE attributes.
 pub fn attr(id: ObjectId, stat: &Stat) -> FileAttr {
     FileAttr {
         ino: INodeNo(id.0),
         size: stat.st_size as u64,
         blocks: stat.st_blocks as u64,
-        atime: time(stat.st_atime, stat.st_atime_nsec as i64),
-        mtime: time(stat.st_mtime, stat.st_mtime_nsec as i64),
-        ctime: time(stat.st_ctime, stat.st_ctime_nsec as i64),
+        atime: to_system_time(stat.st_atime, stat.st_atime_nsec as i64),
+        mtime: to_system_time(stat.st_mtime, stat.st_mtime_nsec as i64),
+        ctime: to_system_time(stat.st_ctime, stat.st_ctime_nsec as i64),
         crtime: UNIX_EPOCH,
         kind: file_type(stat.st_mode),
         perm: (stat.st_mode & 0o7777) as u16,
         nlink: stat.st_nlink as u32,
         uid: stat.st_uid,
         gid: stat.st_gid,
-        rdev: rdev(stat.st_rdev),
+        rdev: encode_rdev(stat.st_rdev),
         blksize: stat.st_blksize as u32,
         flags: 0,
     }
 }
 
-/// Attributes that tell the kernel "there is no such name, and you may remember that".
-pub fn absent() -> FileAttr {
+/// Returns the attributes of a negative entry, which lets the kernel cache that a name does not
+/// exist.
+pub fn negative_entry() -> FileAttr {
     FileAttr {
         ino: INodeNo(0),
         size: 0,
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_before_1970_survive() {
+    fn times_before_1970_round_trip() {
         for (sec, nsec) in [
             (0, 0),
             (-1, 0),
@@ -138,15 +139,18 @@ mod tests {
             (-4_000_000_000, 123),
             (i64::MIN, 0),
         ] {
-            assert_eq!(stamp(time(sec, nsec.into())), Stamp { sec, nsec });
+            assert_eq!(
+                to_stamp(to_system_time(sec, nsec.into())),
+                Timestamp { sec, nsec }
+            );
         }
     }
 
     #[test]
-    fn device_numbers_survive() {
+    fn device_numbers_round_trip() {
         for (major, minor) in [(8, 1), (259, 1048575), (0, 0), (4095, 256)] {
             let dev = rustix::fs::makedev(major, minor);
-            assert_eq!(device(rdev(dev)), dev);
+            assert_eq!(decode_rdev(encode_rdev(dev)), dev);
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The implementation of `fuser`'s [`Filesystem`] trait. Each method passes a request to [`Bridge`]
-//! or its volume; the thread that completes the request sends the reply.
+//! or to its replicated directory; the thread that completes the request sends the reply.
 
-use super::attr::{self, absent, attr, errno, file_type, timespec};
+use super::attr::{self, attr, errno, file_type, negative_entry, timespec};
 use super::invalidate::{Invalidator, Pages};
 use super::{Bridge, Transfer};
-use crate::apply::{Caller, CopyEnd, Found, New, Wish, may_have_zeroed};
+use crate::apply::{Caller, FilePosition, NewObject, ObjectStat, SetAttrRequest, may_have_zeroed};
 use crate::id::ObjectId;
 use crate::limits::{FLUSH_QUEUE, FLUSH_THREADS, FUSE_MAX_WRITE, KERNEL_TTL, LINK_THREADS};
 use crate::sys::Sys;
@@ -23,9 +23,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
-/// What the kernel may do for us. Not among them: the writeback cache (it reorders writes), data
-/// invalidation by modification time (nobody else writes), O_TRUNC within open (set-id bits would stay).
-const WANTED: [InitFlags; 14] = [
+/// The FUSE capabilities to enable. These are omitted on purpose:
+/// - the writeback cache, because it reorders writes;
+/// - data invalidation by modification time, because all writes go through this mount;
+/// - atomic `O_TRUNC`, because it would leave the set-ID bits in place.
+const CAPABILITIES: [InitFlags; 14] = [
     InitFlags::FUSE_ASYNC_READ,
     InitFlags::FUSE_BIG_WRITES,
     InitFlags::FUSE_PARALLEL_DIROPS,
@@ -61,8 +63,8 @@ fn id(ino: INodeNo) -> ObjectId {
 /// Returns the caller of a request. It has no IDs if idmapped mounts are allowed.
 fn caller(request: &Request) -> Caller {
     Caller {
-        uid: request.uid().unwrap_or(Caller::UNNAMED),
-        gid: request.gid().unwrap_or(Caller::UNNAMED),
+        uid: request.uid().unwrap_or(Caller::INVALID_ID),
+        gid: request.gid().unwrap_or(Caller::INVALID_ID),
         pid: request.pid(),
     }
 }
@@ -90,14 +92,14 @@ fn transfer(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
     }
 }
 
-fn end_entry(reply: ReplyEntry) -> impl FnOnce(Sys<Found>) + Send + 'static {
+fn reply_entry(reply: ReplyEntry) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
     move |found| match found {
         Ok((id, stat)) => reply.entry(&KERNEL_TTL, &attr(id, &stat), Generation(0)),
-        Err(why) => reply.error(errno(why)),
+        Err(err) => reply.error(errno(err)),
     }
 }
 
-fn end_create(reply: ReplyCreate) -> impl FnOnce(Sys<Found>) + Send + 'static {
+fn reply_create(reply: ReplyCreate) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
     move |found| match found {
         Ok((id, stat)) => reply.created(
             &KERNEL_TTL,
@@ -110,26 +112,26 @@ fn end_create(reply: ReplyCreate) -> impl FnOnce(Sys<Found>) + Send + 'static {
     }
 }
 
-fn end_empty(reply: ReplyEmpty) -> impl FnOnce(Sys<()>) + Send + 'static {
+fn reply_empty(reply: ReplyEmpty) -> impl FnOnce(Sys<()>) + Send + 'static {
     move |result| match result {
         Ok(()) => reply.ok(),
-        Err(why) => reply.error(errno(why)),
+        Err(err) => reply.error(errno(err)),
     }
 }
 
-fn end_write(reply: ReplyWrite) -> impl FnOnce(Sys<u32>) + Send + 'static {
+fn reply_write(reply: ReplyWrite) -> impl FnOnce(Sys<u32>) + Send + 'static {
     move |result| match result {
         Ok(written) => reply.written(written),
-        Err(why) => reply.error(errno(why)),
+        Err(err) => reply.error(errno(err)),
     }
 }
 
-fn answer_xattr(size: u32, reply: ReplyXattr, get: impl FnOnce(&mut [u8]) -> Sys<usize>) {
+fn reply_xattr(size: u32, reply: ReplyXattr, get: impl FnOnce(&mut [u8]) -> Sys<usize>) {
     let mut value = vec![0; size as usize];
     match get(&mut value) {
         Ok(length) if size == 0 => reply.size(length as u32),
         Ok(length) => reply.data(&value[..length]),
-        Err(why) => reply.error(errno(why)),
+        Err(err) => reply.error(errno(err)),
     }
 }
 
@@ -144,15 +146,18 @@ impl Device {
     }
 
     /// Runs a request that modifies the tree. Its reply may be sent later, from another thread.
-    fn change(&self, request: &Request, ino: INodeNo, change: impl FnOnce(&Arc<Bridge>)) {
+    fn run_mutation(&self, request: &Request, ino: INodeNo, mutation: impl FnOnce(&Arc<Bridge>)) {
         let _span = span(request, ino);
-        change(&self.bridge);
+        mutation(&self.bridge);
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, data_only: bool, reply: ReplyEmpty) {
-        let (volume, span) = (self.bridge.volume.clone(), span(request, ino).exit());
+        let (volume, span) = (
+            self.bridge.replicated_dir.clone(),
+            span(request, ino).exit(),
+        );
         self.flushers.run(Box::new(move || {
-            span.in_scope(|| volume.fsync(id(ino), data_only, end_empty(reply)));
+            span.in_scope(|| volume.fsync(id(ino), data_only, reply_empty(reply)));
         }));
     }
 }
@@ -168,15 +173,18 @@ impl Filesystem for Device {
                 .is_err()
         {
             tracing::warn!(
-                "idmapped mounts of this directory will be refused, all else works: they need Linux 6.12 or newer"
+                "idmapped mounts of this directory are unavailable: they require Linux 6.12 or later; other functions are not affected"
             );
         }
-        for wanted in WANTED {
-            if config.add_capabilities(wanted).is_err() {
-                tracing::debug!(?wanted, "this kernel does not offer it");
+        for capability in CAPABILITIES {
+            if config.add_capabilities(capability).is_err() {
+                tracing::debug!(
+                    ?capability,
+                    "the kernel does not support this FUSE capability"
+                );
             }
         }
-        // The kernel's own limits may be lower; then it says so by sending less.
+        // Errors are harmless: a kernel with lower limits sends smaller or fewer requests.
         let _ = config.set_max_write(FUSE_MAX_WRITE as u32);
         let _ = config.set_max_background(64);
         Ok(())
@@ -187,15 +195,18 @@ impl Filesystem for Device {
         match self.bridge.lookup(id(parent), name) {
             Ok(found) => reply.entry(
                 &KERNEL_TTL,
-                &found.map_or_else(absent, |(id, stat)| attr(id, &stat)),
+                &found.map_or_else(negative_entry, |(id, stat)| attr(id, &stat)),
                 Generation(0),
             ),
-            Err(why) => reply.error(errno(why)),
+            Err(err) => reply.error(errno(err)),
         }
     }
 
     fn forget(&self, _request: &Request, ino: INodeNo, lookups: u64) {
-        self.bridge.volume.objects.forget_lookups(id(ino), lookups);
+        self.bridge
+            .replicated_dir
+            .objects
+            .forget_lookups(id(ino), lookups);
     }
 
     fn getattr(
@@ -206,9 +217,9 @@ impl Filesystem for Device {
         reply: ReplyAttr,
     ) {
         let _span = span(request, ino);
-        match self.bridge.volume.stat(id(ino)) {
+        match self.bridge.replicated_dir.stat(id(ino)) {
             Ok(stat) => reply.attr(&KERNEL_TTL, &attr(id(ino), &stat)),
-            Err(why) => reply.error(errno(why)),
+            Err(err) => reply.error(errno(err)),
         }
     }
 
@@ -233,30 +244,33 @@ impl Filesystem for Device {
     ) {
         let times =
             (atime.is_some() || mtime.is_some()).then(|| (timespec(atime), timespec(mtime)));
-        let wish = Wish {
+        let changes = SetAttrRequest {
             mode,
             uid,
             gid,
             size,
             times,
-            mtime: mtime.is_some(),
+            sets_mtime: mtime.is_some(),
         };
         let id = id(ino);
-        self.change(request, ino, |bridge| {
-            bridge
-                .volume
-                .setattr(caller(request), id, wish, move |result| match result {
+        self.run_mutation(request, ino, |bridge| {
+            bridge.replicated_dir.setattr(
+                caller(request),
+                id,
+                changes,
+                move |result| match result {
                     Ok(stat) => reply.attr(&KERNEL_TTL, &attr(id, &stat)),
-                    Err(why) => reply.error(errno(why)),
-                })
+                    Err(err) => reply.error(errno(err)),
+                },
+            )
         });
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
         let _span = span(request, ino);
-        match self.bridge.volume.readlink(id(ino)) {
+        match self.bridge.replicated_dir.readlink(id(ino)) {
             Ok(target) => reply.data(&target),
-            Err(why) => reply.error(errno(why)),
+            Err(err) => reply.error(errno(err)),
         }
     }
 
@@ -271,16 +285,16 @@ impl Filesystem for Device {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let new = New {
+        let spec = NewObject {
             parent: id(parent),
             name,
             mode,
             umask,
-            rdev: attr::device(rdev),
+            rdev: attr::decode_rdev(rdev),
             target: None,
         };
-        self.change(request, parent, |bridge| {
-            bridge.create(creator(request, owner), new, end_entry(reply))
+        self.run_mutation(request, parent, |bridge| {
+            bridge.create(creator(request, owner), spec, reply_entry(reply))
         });
     }
 
@@ -295,7 +309,7 @@ impl Filesystem for Device {
         reply: ReplyEntry,
     ) {
         let mode = mode & 0o7777 | libc::S_IFDIR;
-        let new = New {
+        let spec = NewObject {
             parent: id(parent),
             name,
             mode,
@@ -303,20 +317,20 @@ impl Filesystem for Device {
             rdev: 0,
             target: None,
         };
-        self.change(request, parent, |bridge| {
-            bridge.create(creator(request, owner), new, end_entry(reply))
+        self.run_mutation(request, parent, |bridge| {
+            bridge.create(creator(request, owner), spec, reply_entry(reply))
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, parent, |bridge| {
-            bridge.unlink(id(parent), name, false, end_empty(reply))
+        self.run_mutation(request, parent, |bridge| {
+            bridge.unlink(id(parent), name, false, reply_empty(reply))
         });
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, parent, |bridge| {
-            bridge.unlink(id(parent), name, true, end_empty(reply))
+        self.run_mutation(request, parent, |bridge| {
+            bridge.unlink(id(parent), name, true, reply_empty(reply))
         });
     }
 
@@ -330,7 +344,7 @@ impl Filesystem for Device {
         reply: ReplyEntry,
     ) {
         let mode = libc::S_IFLNK | 0o777;
-        let new = New {
+        let spec = NewObject {
             parent: id(parent),
             name,
             mode,
@@ -338,8 +352,8 @@ impl Filesystem for Device {
             rdev: 0,
             target: Some(target.as_os_str()),
         };
-        self.change(request, parent, |bridge| {
-            bridge.create(creator(request, owner), new, end_entry(reply))
+        self.run_mutation(request, parent, |bridge| {
+            bridge.create(creator(request, owner), spec, reply_entry(reply))
         });
     }
 
@@ -354,12 +368,12 @@ impl Filesystem for Device {
         _whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        self.change(request, parent, |bridge| {
+        self.run_mutation(request, parent, |bridge| {
             bridge.rename(
                 (id(parent), name),
                 (id(newparent), newname),
                 flags.bits(),
-                end_empty(reply),
+                reply_empty(reply),
             )
         });
     }
@@ -372,23 +386,23 @@ impl Filesystem for Device {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
-        let objects = &self.bridge.volume.objects;
+        let objects = &self.bridge.replicated_dir.objects;
         let is_large = |stat: rustix::fs::Stat| stat.st_size > FUSE_MAX_WRITE as i64;
         if objects.is_orphan(id(ino)) && objects.stat(id(ino)).is_ok_and(is_large) {
             // The first link of an `O_TMPFILE` file blocks while the whole file is sent.
             let (bridge, span) = (self.bridge.clone(), span(request, ino).exit());
             let name = newname.to_owned();
             return self.linkers.run(Box::new(move || {
-                span.in_scope(|| bridge.link(id(ino), id(newparent), &name, end_entry(reply)));
+                span.in_scope(|| bridge.link(id(ino), id(newparent), &name, reply_entry(reply)));
             }));
         }
-        self.change(request, ino, |bridge| {
-            bridge.link(id(ino), id(newparent), newname, end_entry(reply))
+        self.run_mutation(request, ino, |bridge| {
+            bridge.link(id(ino), id(newparent), newname, reply_entry(reply))
         });
     }
 
-    /// "Not implemented" tells the kernel never to ask again: opens and closes cost nothing, and everything
-    /// here goes by object, not by open file.
+    /// Replies ENOSYS, after which the kernel stops sending OPEN and RELEASE. This makes opening
+    /// and closing free; no file handle is needed because every request names its object.
     fn open(
         &self,
         _request: &Request,
@@ -417,7 +431,7 @@ impl Filesystem for Device {
         reply: ReplyCreate,
     ) {
         let mode = mode & 0o7777 | libc::S_IFREG;
-        let new = New {
+        let spec = NewObject {
             parent: id(parent),
             name,
             mode,
@@ -425,8 +439,8 @@ impl Filesystem for Device {
             rdev: 0,
             target: None,
         };
-        self.change(request, parent, |bridge| {
-            bridge.create(creator(request, owner), new, end_create(reply))
+        self.run_mutation(request, parent, |bridge| {
+            bridge.create(creator(request, owner), spec, reply_create(reply))
         });
     }
 
@@ -443,7 +457,7 @@ impl Filesystem for Device {
     ) {
         let _span = span(request, parent);
         let caller = creator(request, owner);
-        end_create(reply)(self.bridge.tmpfile(caller, id(parent), mode, umask));
+        reply_create(reply)(self.bridge.tmpfile(caller, id(parent), mode, umask));
     }
 
     fn read(
@@ -467,8 +481,8 @@ impl Filesystem for Device {
                 .bridge
                 .read(transfer(ino, offset, flags), &mut buffer[..size])
             {
-                Ok(got) => reply.data(&buffer[..got]),
-                Err(why) => reply.error(errno(why)),
+                Ok(bytes_read) => reply.data(&buffer[..bytes_read]),
+                Err(err) => reply.error(errno(err)),
             }
         });
     }
@@ -485,36 +499,38 @@ impl Filesystem for Device {
         owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let at = transfer(ino, offset, flags);
-        // The kernel names an owner only where it goes around its cache; O_DIRECT alone may have fallen back to it.
-        let is_direct = at.direct && owner.is_some();
+        let target = transfer(ino, offset, flags);
+        // The kernel sets a lock owner only if the write bypasses the page cache. `O_DIRECT` alone
+        // does not prove that, because the write may have fallen back to buffered I/O.
+        let is_direct = target.direct && owner.is_some();
         let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let writeback = is_writeback.then(|| self.bridge.clone());
         let (invalidator, requested) = (self.invalidator.clone(), data.len() as u32);
         let done = move |result| {
             if let Some(bridge) = writeback {
                 // The pages are not dropped: after a failure, they are the only copy of the data.
-                return end_write(reply)(bridge.complete_writeback(at.id, requested, result));
+                return reply_write(reply)(bridge.complete_writeback(target.id, requested, result));
             }
             let pages = Pages {
-                id: at.id,
+                id: target.id,
                 offset,
                 length: requested.into(),
             };
             if is_direct {
-                return invalidator.before_reply(pages, move || end_write(reply)(result));
+                return invalidator.before_reply(pages, move || reply_write(reply)(result));
             }
-            end_write(reply)(result);
+            reply_write(reply)(result);
             if result != Ok(requested) {
                 invalidator.after_reply(pages);
             }
         };
-        self.change(request, ino, |bridge| {
-            bridge.write(caller(request), at, data, write_flags, done)
+        self.run_mutation(request, ino, |bridge| {
+            bridge.write(caller(request), target, data, write_flags, done)
         });
     }
 
-    /// Nothing is buffered between write and flush; "not implemented" spares the kernel the question.
+    /// Replies ENOSYS so that the kernel stops sending FLUSH. Writes are not buffered here, so
+    /// there is nothing to do on close.
     fn flush(
         &self,
         _request: &Request,
@@ -557,14 +573,14 @@ impl Filesystem for Device {
         mut reply: ReplyDirectory,
     ) {
         let _span = span(request, ino);
-        let read = self
+        let result = self
             .bridge
             .readdir(id(ino), offset, false, |next, id, _, mode, name| {
                 reply.add(INodeNo(id.0), next, file_type(mode), name)
             });
-        match read {
+        match result {
             Ok(()) => reply.ok(),
-            Err(why) => reply.error(errno(why)),
+            Err(err) => reply.error(errno(err)),
         }
     }
 
@@ -577,27 +593,27 @@ impl Filesystem for Device {
         mut reply: ReplyDirectoryPlus,
     ) {
         let _span = span(request, ino);
-        let read = self
+        let result = self
             .bridge
             .readdir(id(ino), offset, true, |next, id, stat, mode, name| {
                 let attr = stat.map_or_else(
                     || fuser::FileAttr {
                         ino: INodeNo(id.0),
                         kind: file_type(mode),
-                        ..absent()
+                        ..negative_entry()
                     },
                     |stat| attr(id, stat),
                 );
                 reply.add(INodeNo(id.0), next, name, &KERNEL_TTL, &attr, Generation(0))
             });
-        match read {
+        match result {
             Ok(()) => reply.ok(),
-            Err(why) => reply.error(errno(why)),
+            Err(err) => reply.error(errno(err)),
         }
     }
 
     fn statfs(&self, _request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        match rustix::fs::fstatvfs(self.bridge.volume.objects.root()) {
+        match rustix::fs::fstatvfs(self.bridge.replicated_dir.objects.root()) {
             Ok(fs) => reply.statfs(
                 fs.f_blocks,
                 fs.f_bfree,
@@ -608,7 +624,7 @@ impl Filesystem for Device {
                 fs.f_namemax as u32,
                 fs.f_frsize as u32,
             ),
-            Err(why) => reply.error(errno(why)),
+            Err(err) => reply.error(errno(err)),
         }
     }
 
@@ -622,23 +638,28 @@ impl Filesystem for Device {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        self.change(request, ino, |bridge| {
-            bridge.volume.setxattr(
+        self.run_mutation(request, ino, |bridge| {
+            bridge.replicated_dir.setxattr(
                 caller(request),
                 id(ino),
                 name,
                 Some(value),
                 flags,
-                end_empty(reply),
+                reply_empty(reply),
             )
         });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.change(request, ino, |bridge| {
-            bridge
-                .volume
-                .setxattr(caller(request), id(ino), name, None, 0, end_empty(reply))
+        self.run_mutation(request, ino, |bridge| {
+            bridge.replicated_dir.setxattr(
+                caller(request),
+                id(ino),
+                name,
+                None,
+                0,
+                reply_empty(reply),
+            )
         });
     }
 
@@ -651,14 +672,14 @@ impl Filesystem for Device {
         reply: ReplyXattr,
     ) {
         let _span = span(request, ino);
-        answer_xattr(size, reply, |value| {
-            self.bridge.volume.getxattr(id(ino), name, value)
+        reply_xattr(size, reply, |value| {
+            self.bridge.replicated_dir.getxattr(id(ino), name, value)
         });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let _span = span(request, ino);
-        answer_xattr(size, reply, |value| {
+        reply_xattr(size, reply, |value| {
             self.bridge.listxattr(caller(request), id(ino), value)
         });
     }
@@ -674,7 +695,7 @@ impl Filesystem for Device {
         out_size: u32,
         reply: ReplyIoctl,
     ) {
-        self.change(request, ino, |bridge| {
+        self.run_mutation(request, ino, |bridge| {
             bridge.ioctl(
                 id(ino),
                 cmd,
@@ -682,7 +703,7 @@ impl Filesystem for Device {
                 out_size,
                 move |result| match result {
                     Ok(data) => reply.ioctl(0, &data),
-                    Err(why) => reply.error(errno(why)),
+                    Err(err) => reply.error(errno(err)),
                 },
             )
         });
@@ -708,11 +729,11 @@ impl Filesystem for Device {
                 };
                 invalidator.before_reply(pages, move || reply.error(errno(err)));
             }
-            _ => end_empty(reply)(result),
+            _ => reply_empty(reply)(result),
         };
-        self.change(request, ino, |bridge| {
+        self.run_mutation(request, ino, |bridge| {
             bridge
-                .volume
+                .replicated_dir
                 .fallocate(caller(request), id(ino), offset, length, mode, done)
         });
     }
@@ -727,9 +748,9 @@ impl Filesystem for Device {
         reply: ReplyLseek,
     ) {
         let _span = span(request, ino);
-        match self.bridge.volume.seek(id(ino), offset, whence) {
-            Ok(at) => reply.offset(at),
-            Err(why) => reply.error(errno(why)),
+        match self.bridge.replicated_dir.seek(id(ino), offset, whence) {
+            Ok(position) => reply.offset(position),
+            Err(err) => reply.error(errno(err)),
         }
     }
 
@@ -747,19 +768,19 @@ impl Filesystem for Device {
         reply: ReplyWrite,
     ) {
         let (from, to) = (
-            CopyEnd {
+            FilePosition {
                 id: id(ino_in),
                 offset: offset_in,
             },
-            CopyEnd {
+            FilePosition {
                 id: id(ino_out),
                 offset: offset_out,
             },
         );
-        self.change(request, ino_in, |bridge| {
+        self.run_mutation(request, ino_in, |bridge| {
             bridge
-                .volume
-                .copy(caller(request), from, to, len, end_write(reply))
+                .replicated_dir
+                .copy(caller(request), from, to, len, reply_write(reply))
         });
     }
 }
@@ -768,16 +789,18 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// Runs requests that can block for a long time, without occupying all request threads.
 struct BlockingPool {
-    /// Request threads that are running a job themselves.
-    busy: Arc<AtomicUsize>,
-    /// The limit for `busy`. Running a job in the request's own thread saves a thread switch.
-    allowed: usize,
+    /// The number of request threads that are running a job inline.
+    inline_jobs: Arc<AtomicUsize>,
+    /// The limit for `inline_jobs`. Running a job in the request's own thread saves a thread
+    /// switch.
+    max_inline_jobs: usize,
     pool: Sender<Job>,
 }
 
 impl BlockingPool {
-    /// Starts `threads` threads, which take the jobs beyond `allowed` in request threads.
-    fn new(name: &str, threads: usize, allowed: usize) -> BlockingPool {
+    /// Starts `threads` threads, which take new jobs while `max_inline_jobs` request threads are
+    /// already running one.
+    fn new(name: &str, threads: usize, max_inline_jobs: usize) -> BlockingPool {
         let (pool, jobs) = bounded::<Job>(FLUSH_QUEUE);
         for number in 0..threads {
             let jobs = jobs.clone();
@@ -790,15 +813,15 @@ impl BlockingPool {
             }
         }
         BlockingPool {
-            busy: Arc::default(),
-            allowed,
+            inline_jobs: Arc::default(),
+            max_inline_jobs,
             pool,
         }
     }
 
     fn run(&self, job: Job) {
-        if self.busy.fetch_add(1, Ordering::Relaxed) >= self.allowed {
-            self.busy.fetch_sub(1, Ordering::Relaxed);
+        if self.inline_jobs.fetch_add(1, Ordering::Relaxed) >= self.max_inline_jobs {
+            self.inline_jobs.fetch_sub(1, Ordering::Relaxed);
             match self.pool.try_send(job) {
                 Ok(()) => {}
                 Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) => job(),
@@ -806,6 +829,6 @@ impl BlockingPool {
             return;
         }
         job();
-        self.busy.fetch_sub(1, Ordering::Relaxed);
+        self.inline_jobs.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -58,8 +58,8 @@ impl Invalidator {
         }));
     }
 
-    /// Drops `pages` in the background. A request that may hold a page lock must be answered first
-    /// and by the caller, because every thread of the pool may be waiting for that lock.
+    /// Drops `pages` in the background. If the request may hold a page lock, the caller must reply
+    /// to it first, because every thread of the pool may be waiting for that lock.
     pub(super) fn after_reply(&self, pages: Pages) {
         if self.jobs.len() < INVALIDATION_QUEUE {
             self.submit(Box::new(move |bridge| pages.invalidate(bridge)));

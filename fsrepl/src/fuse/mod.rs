@@ -1,4 +1,4 @@
-//! The FUSE front end of a [`Volume`].
+//! The FUSE front end of a [`ReplicatedDir`].
 //!
 //! `session.rs` mounts and unmounts, and `device.rs` adapts the requests that `fuser` decodes.
 //! [`Bridge`] maintains the kernel's caches and lookup counts. It is shared, because a request may
@@ -9,9 +9,9 @@ mod device;
 mod invalidate;
 mod session;
 
-pub use session::{Mounted, mount};
+pub use session::{FuseMount, mount};
 
-use crate::apply::{Caller, Found, New, Volume};
+use crate::apply::{Caller, NewObject, ObjectStat, ReplicatedDir};
 use crate::id::ObjectId;
 use crate::limits::XATTR_LIST;
 use crate::sys::{self, Sys};
@@ -22,83 +22,93 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
-/// A volume as the kernel sees it.
+/// Connects a replicated directory to the kernel's FUSE caches.
 struct Bridge {
-    volume: Arc<Volume>,
-    /// The kernel is asked to allow idmapped mounts. It names the caller only of what creates then ([`Caller::identified`]).
+    replicated_dir: Arc<ReplicatedDir>,
+    /// Whether to enable idmapped mounts. The kernel then sends the caller's IDs only with requests
+    /// that create an object (see [`Caller::with_resolved_ids`]).
     idmap: bool,
-    /// There before the first request.
-    kernel: OnceLock<Notifier>,
+    /// Sends cache invalidations to the kernel. Set before the first request.
+    notifier: OnceLock<Notifier>,
 }
 
-/// Where a read or a write goes.
+/// The target of a read or write.
 #[derive(Clone, Copy)]
 struct Transfer {
     id: ObjectId,
     offset: u64,
-    /// The file is open with O_DIRECT.
+    /// True if the file is open with `O_DIRECT`.
     direct: bool,
 }
 
 impl Bridge {
-    /// None: there is no such name. Names come only through this mount, so the kernel may remember that.
-    fn lookup(&self, parent: ObjectId, name: &OsStr) -> Sys<Option<Found>> {
+    /// Returns `None` if the name does not exist. The kernel may cache that result, because names
+    /// are created only through this mount.
+    fn lookup(&self, parent: ObjectId, name: &OsStr) -> Sys<Option<ObjectStat>> {
         let found = match name.as_bytes() {
-            // A file server's handle of what the kernel has forgotten: `parent` is the object itself.
-            b"." => self.volume.by_id(parent),
-            b".." => self.volume.above(parent),
-            _ => self.volume.lookup(parent, name),
+            // A file server is resolving a handle of an inode that the kernel has forgotten.
+            // `parent` is the object itself.
+            b"." => self.replicated_dir.lookup_by_id(parent),
+            b".." => self.replicated_dir.lookup_parent(parent),
+            _ => self.replicated_dir.lookup(parent, name),
         };
-        match self.counted(found) {
+        match self.count_lookup(found) {
             Err(Errno::NOENT) => Ok(None),
             found => found.map(Some),
         }
     }
 
-    /// The kernel is about to be told of it, and will say when it forgets.
-    fn counted(&self, found: Sys<Found>) -> Sys<Found> {
-        found.inspect(|(id, _)| self.volume.objects.looked_up(*id))
+    /// Increments the lookup count of an object that is about to be returned to the kernel. FORGET
+    /// decrements it.
+    fn count_lookup(&self, found: Sys<ObjectStat>) -> Sys<ObjectStat> {
+        found.inspect(|(id, _)| self.replicated_dir.objects.count_lookup(*id))
     }
 
-    /// Names in `dir` have changed; before that is answered. The kernel drops the directory's attributes by itself, but takes those
-    /// that somebody asked for before the change and gets after it for new, and would show the old time for as long as it may keep
-    /// them. Told by us, it discards such an answer (`attr_version`). No page is touched, so this waits for nobody.
-    fn changed(&self, dir: ObjectId) {
+    /// Invalidates the cached attributes of `dir` after its entries changed. Call this before
+    /// replying.
+    ///
+    /// The kernel invalidates them itself, but it would accept a GETATTR reply that was requested
+    /// before the change and arrives after it, and then show the old time until the cache expires.
+    /// An explicit notification makes it discard that reply (`attr_version`). No page is involved,
+    /// so this never blocks.
+    fn invalidate_dir_attrs(&self, dir: ObjectId) {
         self.invalidate(dir, -1, 0);
     }
 
-    /// The kernel drops the attributes, and the pages from `offset` on unless that is negative.
+    /// Invalidates the cached attributes and, unless `offset` is negative, the cached pages from
+    /// `offset` on.
     fn invalidate(&self, id: ObjectId, offset: i64, length: i64) {
-        if let Some(kernel) = self.kernel.get() {
-            // Of an inode that it does not know it has nothing.
-            let _ = kernel.inval_inode(INodeNo(id.0), offset, length);
+        if let Some(notifier) = self.notifier.get() {
+            // An error means that the kernel does not know the inode, so nothing is cached.
+            let _ = notifier.inval_inode(INodeNo(id.0), offset, length);
         }
     }
 
-    /// The end of a request that gives something a name in `dir`.
-    fn named<F: FnOnce(Sys<Found>)>(
+    /// Wraps the completion callback of a request that adds an entry to `dir`.
+    fn complete_new_entry<F: FnOnce(Sys<ObjectStat>)>(
         self: &Arc<Self>,
         dir: ObjectId,
         done: F,
-    ) -> impl FnOnce(Sys<Found>) + use<F> {
+    ) -> impl FnOnce(Sys<ObjectStat>) + use<F> {
         let bridge = self.clone();
         move |found| {
-            bridge.changed(dir);
-            done(bridge.counted(found));
+            bridge.invalidate_dir_attrs(dir);
+            done(bridge.count_lookup(found));
         }
     }
 
     fn create(
         self: &Arc<Self>,
-        who: Caller,
-        new: New<'_>,
-        done: impl FnOnce(Sys<Found>) + Send + 'static,
+        caller: Caller,
+        new: NewObject<'_>,
+        done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        self.volume.create(who, new, self.named(new.parent, done));
+        self.replicated_dir
+            .create(caller, new, self.complete_new_entry(new.parent, done));
     }
 
-    fn tmpfile(&self, caller: Caller, parent: ObjectId, mode: u32, umask: u32) -> Sys<Found> {
-        self.counted(self.volume.tmpfile(caller, parent, mode, umask))
+    fn tmpfile(&self, caller: Caller, parent: ObjectId, mode: u32, umask: u32) -> Sys<ObjectStat> {
+        self.count_lookup(self.replicated_dir.tmpfile(caller, parent, mode, umask))
     }
 
     fn link(
@@ -106,9 +116,10 @@ impl Bridge {
         id: ObjectId,
         parent: ObjectId,
         name: &OsStr,
-        done: impl FnOnce(Sys<Found>) + Send + 'static,
+        done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        self.volume.link(id, parent, name, self.named(parent, done));
+        self.replicated_dir
+            .link(id, parent, name, self.complete_new_entry(parent, done));
     }
 
     fn unlink(
@@ -119,10 +130,11 @@ impl Bridge {
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
         let bridge = self.clone();
-        self.volume.unlink(parent, name, directory, move |result| {
-            bridge.changed(parent);
-            done(result);
-        });
+        self.replicated_dir
+            .unlink(parent, name, directory, move |result| {
+                bridge.invalidate_dir_attrs(parent);
+                done(result);
+            });
     }
 
     fn rename(
@@ -133,48 +145,64 @@ impl Bridge {
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
         let (bridge, dirs) = (self.clone(), [from.0, to.0]);
-        self.volume.rename(from, to, flags, move |result| {
-            dirs.into_iter().for_each(|dir| bridge.changed(dir));
+        self.replicated_dir.rename(from, to, flags, move |result| {
+            dirs.into_iter()
+                .for_each(|dir| bridge.invalidate_dir_attrs(dir));
             done(result);
         });
     }
 
-    /// What the file system beneath would refuse because O_DIRECT wants whole blocks.
-    fn misaligned(&self, at: Transfer, length: usize) -> bool {
-        at.direct && self.volume.misaligned(at.id, at.offset, length as u64)
+    /// Returns true if the backing file system would reject this `O_DIRECT` transfer as misaligned.
+    fn is_misaligned(&self, transfer: Transfer, length: usize) -> bool {
+        transfer.direct
+            && self
+                .replicated_dir
+                .is_misaligned(transfer.id, transfer.offset, length as u64)
     }
 
-    fn read(&self, at: Transfer, into: &mut [u8]) -> Sys<usize> {
-        if self.misaligned(at, into.len()) {
+    fn read(&self, transfer: Transfer, buf: &mut [u8]) -> Sys<usize> {
+        if self.is_misaligned(transfer, buf.len()) {
             Err(Errno::INVAL)
         } else {
-            self.volume.objects.table.mark_cached(at.id);
-            self.volume.read(at.id, at.offset, into)
+            self.replicated_dir.objects.table.mark_cached(transfer.id);
+            self.replicated_dir.read(transfer.id, transfer.offset, buf)
         }
     }
 
     fn write(
         &self,
-        mut who: Caller,
-        at: Transfer,
+        mut caller: Caller,
+        transfer: Transfer,
         data: &[u8],
         flags: WriteFlags,
         done: impl FnOnce(Sys<u32>) + Send + 'static,
     ) {
-        let kills = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        if who.uid == Caller::UNNAMED {
-            // Too frequent to look him up, and the kernel says what matters: whether he is privileged.
-            (who.uid, who.gid) = if kills { Caller::UNPRIVILEGED } else { (0, 0) };
+        let kill_suidgid = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        if caller.uid == Caller::INVALID_ID {
+            // Writes are too frequent to look up the caller. The flag shows whether it is
+            // privileged, which is all that matters here.
+            (caller.uid, caller.gid) = if kill_suidgid {
+                Caller::UNPRIVILEGED
+            } else {
+                (0, 0)
+            };
         }
         if flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
-            // Write-back of a mapping: the kernel asks, nobody in particular.
-            (who.uid, who.gid) = (0, 0);
-        } else if self.misaligned(at, data.len()) {
+            // The writeback of a mapping is issued by the kernel, not on behalf of a user.
+            (caller.uid, caller.gid) = (0, 0);
+        } else if self.is_misaligned(transfer, data.len()) {
             return done(Err(Errno::INVAL));
         }
         crate::faults::point("write");
-        self.volume.objects.table.mark_cached(at.id);
-        self.volume.write(who, at.id, at.offset, data, kills, done);
+        self.replicated_dir.objects.table.mark_cached(transfer.id);
+        self.replicated_dir.write(
+            caller,
+            transfer.id,
+            transfer.offset,
+            data,
+            kill_suidgid,
+            done,
+        );
     }
 
     /// Returns the reply to a writeback of `requested` bytes, and records a failure for `sync`.
@@ -185,7 +213,7 @@ impl Bridge {
             Ok(_) => Errno::NOSPC,
             Err(err) => err,
         };
-        let mut unreported = self.volume.writeback_error.lock();
+        let mut unreported = self.replicated_dir.writeback_error.lock();
         if unreported.is_none() {
             *unreported = Some((id, err));
             tracing::error!(%id, %err, "failed to store modified pages of a memory-mapped file");
@@ -193,7 +221,8 @@ impl Bridge {
         Err(err)
     }
 
-    /// As [`Volume::readdir`]. The kernel counts what it is given attributes of.
+    /// Like [`ReplicatedDir::readdir`], and increments the lookup count of each entry returned with
+    /// attributes.
     fn readdir(
         &self,
         dir: ObjectId,
@@ -201,42 +230,43 @@ impl Bridge {
         plus: bool,
         mut add: impl FnMut(u64, ObjectId, Option<&Stat>, u32, &OsStr) -> bool,
     ) -> Sys<()> {
-        self.volume
+        self.replicated_dir
             .readdir(dir, offset, plus, |next, id, stat, mode, name| {
                 let full = add(next, id, stat, mode, name);
                 if !full && stat.is_some() {
-                    self.volume.objects.looked_up(id);
+                    self.replicated_dir.objects.count_lookup(id);
                 }
                 full
             })
     }
 
-    /// Without those that only administrators may see, for everybody else.
-    fn listxattr(&self, who: Caller, id: ObjectId, into: &mut [u8]) -> Sys<usize> {
-        if who.identified().uid == 0 {
-            return self.volume.listxattr(id, into);
+    /// Lists extended attributes, omitting `trusted.*` unless the caller is root.
+    fn listxattr(&self, caller: Caller, id: ObjectId, buf: &mut [u8]) -> Sys<usize> {
+        if caller.with_resolved_ids().uid == 0 {
+            return self.replicated_dir.listxattr(id, buf);
         }
         let mut all = vec![0; XATTR_LIST];
-        let length = self.volume.listxattr(id, &mut all)?;
+        let length = self.replicated_dir.listxattr(id, &mut all)?;
         let names = all[..length]
             .split_inclusive(|byte| *byte == 0)
             .filter(|name| !name.starts_with(b"trusted."));
         let public: Vec<u8> = names.flatten().copied().collect();
-        if !into.is_empty() {
-            into.get_mut(..public.len())
+        if !buf.is_empty() {
+            buf.get_mut(..public.len())
                 .ok_or(Errno::RANGE)?
                 .copy_from_slice(&public);
         }
         Ok(public.len())
     }
 
-    /// Inode flags and nothing else; `done` gets at most `room` bytes.
+    /// Handles the inode flag ioctls and rejects all others. `done` receives at most `out_size`
+    /// bytes.
     fn ioctl(
         &self,
         id: ObjectId,
         call: u32,
         data: &[u8],
-        room: u32,
+        out_size: u32,
         done: impl FnOnce(Sys<Vec<u8>>) + Send + 'static,
     ) {
         if !matches!(
@@ -247,8 +277,9 @@ impl Bridge {
         }
         let mut data = data.to_vec();
         data.resize(data.len().max(28), 0);
-        self.volume.inode_flags(id, call, data, move |result| {
-            done(result.map(|data| data[..data.len().min(room as usize)].to_vec()))
-        });
+        self.replicated_dir
+            .inode_flags(id, call, data, move |result| {
+                done(result.map(|data| data[..data.len().min(out_size as usize)].to_vec()))
+            });
     }
 }

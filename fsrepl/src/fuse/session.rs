@@ -1,8 +1,8 @@
-//! Mounting over the directory, and leaving it again.
+//! Mounts and unmounts the FUSE file system that covers a replicated directory.
 
 use super::Bridge;
 use super::device::Device;
-use crate::apply::Volume;
+use crate::apply::ReplicatedDir;
 use crate::limits::FUSE_THREADS_EXTRA;
 use crate::sys::{self, Sys};
 use fuser::{Config, MountOption, Session, SessionACL};
@@ -21,69 +21,77 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A mounted volume.
-pub struct Mounted {
+/// A handle to the FUSE mount of a replicated directory.
+pub struct FuseMount {
     dir: PathBuf,
     device: String,
     /// The connection's directory in `fusectl`.
     control: Sys<OwnedFd>,
     abort: Sys<OwnedFd>,
-    serving: Option<JoinHandle<io::Result<()>>>,
+    session_thread: Option<JoinHandle<io::Result<()>>>,
 }
 
-/// Threads that serve requests: one each core, and some that may wait for disks and peers.
-fn threads() -> usize {
+/// Returns the number of request threads: one per core, plus spares for requests that block on the
+/// disk or the peer.
+fn request_thread_count() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from) + FUSE_THREADS_EXTRA
 }
 
-/// Mounts `volume` over `dir` and serves it. With `idmap`, idmapped mounts may be made of it.
-pub fn mount(volume: Arc<Volume>, dir: &Path, idmap: bool) -> io::Result<Mounted> {
+/// Mounts `volume` over `dir` and starts serving requests. `idmap` allows idmapped mounts of the
+/// new mount.
+pub fn mount(replicated_dir: Arc<ReplicatedDir>, dir: &Path, idmap: bool) -> io::Result<FuseMount> {
     let bridge = Arc::new(Bridge {
-        volume,
+        replicated_dir,
         idmap,
-        kernel: OnceLock::new(),
+        notifier: OnceLock::new(),
     });
-    let root = bridge.volume.objects.root();
-    let connection = attach(dir, flags_of(root)?, &context_of(root))?;
+    let root = bridge.replicated_dir.objects.root();
+    let connection = mount_connection(
+        dir,
+        inherited_mount_flags(root)?,
+        &selinux_mount_option(root),
+    )?;
     serve(bridge, connection, dir).inspect_err(|_| {
-        // Nobody would answer: the directory must not stay covered.
+        // Without request threads the mount is unusable, so it must not keep covering the
+        // directory.
         let _ = rustix::mount::unmount(dir, UnmountFlags::DETACH);
     })
 }
 
 /// Completes the FUSE handshake on `connection` and starts the request threads.
-fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path) -> io::Result<Mounted> {
-    // Nobody is asked, who could not answer yet.
-    let top = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
-    let device = format!("{}:{}", top.stx_dev_major, top.stx_dev_minor);
-    let control = control_directory(top.stx_dev_minor);
+fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path) -> io::Result<FuseMount> {
+    // `STATX_DONT_SYNC` avoids a FUSE request, which no thread could serve yet.
+    let root_stat = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
+    let device = format!("{}:{}", root_stat.stx_dev_major, root_stat.stx_dev_minor);
+    let control = open_control_directory(root_stat.stx_dev_minor);
     let abort = open_control(&control, "abort", OFlags::WRONLY);
     sys::map_large_allocations();
     let mut config = Config::default();
-    config.n_threads = Some(threads());
+    config.n_threads = Some(request_thread_count());
     config.clone_fd = true;
     // `attach` has applied this option. `fuser` refuses idmapped mounts unless it knows about it.
     config.mount_options = vec![MountOption::DefaultPermissions];
-    let requests = Device::new(bridge.clone(), threads())?;
+    let requests = Device::new(bridge.clone(), request_thread_count())?;
     let session = Session::from_fd(requests, connection, SessionACL::All, config)?;
-    // Set once only, and before anything is served.
-    let _ = bridge.kernel.set(session.notifier());
-    let serving = std::thread::Builder::new()
+    // This cannot fail: the notifier is set only here, before any request is served.
+    let _ = bridge.notifier.set(session.notifier());
+    let session_thread = std::thread::Builder::new()
         .name("fuse".into())
         .spawn(move || session.run())?;
-    Ok(Mounted {
+    Ok(FuseMount {
         dir: dir.to_path_buf(),
         device,
         control,
         abort,
-        serving: Some(serving),
+        session_thread: Some(session_thread),
     })
 }
 
-/// What the mount beneath does not allow is not allowed above it either.
-fn flags_of(root: BorrowedFd<'_>) -> io::Result<MountFlags> {
-    let beneath = rustix::fs::fstatvfs(root)?.f_flag;
-    let kept = [
+/// Returns the flags of the backing mount (`ro`, `nosuid`, ...) that the FUSE mount must inherit,
+/// so that the same restrictions apply.
+fn inherited_mount_flags(root: BorrowedFd<'_>) -> io::Result<MountFlags> {
+    let backing_flags = rustix::fs::fstatvfs(root)?.f_flag;
+    let inherited = [
         (StatVfsMountFlags::RDONLY, MountFlags::RDONLY),
         (StatVfsMountFlags::NOSUID, MountFlags::NOSUID),
         (StatVfsMountFlags::NODEV, MountFlags::NODEV),
@@ -91,25 +99,31 @@ fn flags_of(root: BorrowedFd<'_>) -> io::Result<MountFlags> {
         (StatVfsMountFlags::NOATIME, MountFlags::NOATIME),
         (StatVfsMountFlags::NODIRATIME, MountFlags::NODIRATIME),
     ];
-    Ok(kept
+    Ok(inherited
         .into_iter()
-        .filter(|(flag, _)| beneath.contains(*flag))
+        .filter(|(flag, _)| backing_flags.contains(*flag))
         .map(|(_, flag)| flag)
         .collect())
 }
 
-/// Where SELinux decides: the option by which everything in the mount has the label that the directory has beneath. Without it, it has that
-/// of FUSE, which a confined application may not touch. Written after mount(8) and the kernel's `selinux_sb_eat_lsm_opts`.
-fn context_of(root: BorrowedFd<'_>) -> String {
+/// Returns the `context=` mount option that gives every file in the mount the SELinux label of the
+/// backing directory, or an empty string if SELinux is not enabled.
+///
+/// Without it, files have the generic FUSE label, which a confined application may not access. The
+/// syntax follows mount(8) and the kernel's `selinux_sb_eat_lsm_opts`.
+fn selinux_mount_option(root: BorrowedFd<'_>) -> String {
     let mut label = [0; 4096];
     match sys::get_xattr(root, c"security.selinux", &mut label) {
-        Ok(length) if Path::new("/sys/fs/selinux/enforce").exists() => context(&label[..length]),
+        Ok(length) if Path::new("/sys/fs/selinux/enforce").exists() => {
+            format_context_option(&label[..length])
+        }
         _ => String::new(),
     }
 }
 
-/// In quotes: categories are told apart by commas.
-fn context(label: &[u8]) -> String {
+/// Formats `label` as a mount option, or returns an empty string if it is invalid. The label is
+/// quoted because its categories are separated by commas.
+fn format_context_option(label: &[u8]) -> String {
     let label = String::from_utf8_lossy(label.strip_suffix(b"\0").unwrap_or(label));
     if label.is_empty() || label.contains(['"', '\0']) {
         String::new()
@@ -118,9 +132,9 @@ fn context(label: &[u8]) -> String {
     }
 }
 
-/// Mounts a new FUSE connection over `dir`. By mount(2) itself, because only its type argument takes the
-/// subtype by which a stale mount of ours is recognised.
-fn attach(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
+/// Mounts a new FUSE connection over `dir`. This uses mount(2), because only its type argument
+/// accepts the subtype that identifies a stale Understudy mount.
+fn mount_connection(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
     let device = openat(
         CWD,
         "/dev/fuse",
@@ -138,7 +152,7 @@ fn attach(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
 
 /// Opens the `fusectl` directory of the connection with this number. The mount must still exist,
 /// because the number is reused afterwards.
-fn control_directory(minor: u32) -> Sys<OwnedFd> {
+fn open_control_directory(minor: u32) -> Sys<OwnedFd> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(context.as_fd())?;
     let control = fsmount(
@@ -159,14 +173,17 @@ fn open_control(directory: &Sys<OwnedFd>, name: &str, access: OFlags) -> Sys<Own
     openat(directory, name, access | OFlags::CLOEXEC, Mode::empty())
 }
 
-impl Mounted {
-    /// Of its file system, as the mount table names it (`0:minor`).
+impl FuseMount {
+    /// Returns the device number of the mount as it appears in the mount table (`0:minor`).
     pub fn device(&self) -> &str {
         &self.device
     }
 
-    /// Unmounts; EBUSY while anybody uses the directory. `detach` takes it out of sight at once and lets
-    /// those who still use it finish.
+    /// Unmounts the directory. With `detach`, the unmount is lazy: the mount disappears immediately
+    /// and its current users can finish.
+    ///
+    /// # Errors
+    /// Without `detach`, `EBUSY` while a process uses the mount.
     pub fn unmount(&mut self, detach: bool) -> Result<(), Errno> {
         let flags = if detach {
             UnmountFlags::DETACH
@@ -177,22 +194,22 @@ impl Mounted {
         Ok(())
     }
 
-    /// Waits until the last request is answered after [`Mounted::unmount`].
+    /// Waits until the last request has completed after [`FuseMount::unmount`].
     pub fn join(&mut self) -> io::Result<()> {
-        let Some(serving) = self.serving.take() else {
+        let Some(session_thread) = self.session_thread.take() else {
             return Ok(());
         };
-        match serving.join() {
+        match session_thread.join() {
             Ok(result) => result,
-            Err(_) => Err(io::Error::other("a thread that serves requests panicked")),
+            Err(_) => Err(io::Error::other("a FUSE request thread panicked")),
         }
     }
 
-    /// Waits for that at most `patience`.
-    pub fn is_over_within(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
-        while !self.is_over() {
-            if Instant::now() >= until {
+    /// Waits up to `timeout` for the FUSE session to end. Returns false on timeout.
+    pub fn wait_for_exit(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while !self.has_exited() {
+            if Instant::now() >= deadline {
                 return false;
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -204,7 +221,7 @@ impl Mounted {
     /// false if requests remain. This sends no request, so it cannot deadlock.
     pub fn drain(&self, timeout: Duration) -> io::Result<bool> {
         let deadline = Instant::now() + timeout;
-        while !self.is_over() {
+        while !self.has_exited() {
             // The kernel samples the counter once for each open file.
             let waiting = open_control(&self.control, "waiting", OFlags::RDONLY)?;
             if matches!(io::read_to_string(File::from(waiting))?.trim(), "0" | "") {
@@ -218,16 +235,19 @@ impl Mounted {
         Ok(true)
     }
 
-    /// Ends the connection in the kernel: copies of the mount in other mount namespaces would keep it
-    /// for ever. Who still uses one of them gets errors.
+    /// Aborts the FUSE connection in the kernel. Copies of the mount in other mount namespaces
+    /// would otherwise keep it alive indefinitely. Processes that still use such a copy get errors.
     pub fn abort(&self) -> io::Result<()> {
         rustix::io::write(self.abort.as_ref().map_err(|err| *err)?, b"1")?;
         Ok(())
     }
 
-    /// Whether the kernel has ended the session by itself (connection aborted; no mount of it left).
-    pub fn is_over(&self) -> bool {
-        self.serving.as_ref().is_none_or(JoinHandle::is_finished)
+    /// Returns true if the FUSE session has ended because the connection was aborted or its last
+    /// mount is gone.
+    pub fn has_exited(&self) -> bool {
+        self.session_thread
+            .as_ref()
+            .is_none_or(JoinHandle::is_finished)
     }
 }
 
@@ -237,24 +257,29 @@ mod tests {
     use crate::objects::Objects;
 
     #[test]
-    fn a_label_is_one_option_and_no_other() {
-        let of = |label: &str| context(label.as_bytes());
+    fn selinux_label_cannot_inject_mount_options() {
+        let option_for = |label: &str| format_context_option(label.as_bytes());
         assert_eq!(
-            of("system_u:object_r:postgresql_db_t:s0:c1,c2\0"),
+            option_for("system_u:object_r:postgresql_db_t:s0:c1,c2\0"),
             ",context=\"system_u:object_r:postgresql_db_t:s0:c1,c2\""
         );
         assert_eq!(
-            (of(""), of("a\",user_id=1"), of("a\0b")),
+            (
+                option_for(""),
+                option_for("a\",user_id=1"),
+                option_for("a\0b")
+            ),
             (String::new(), String::new(), String::new())
         );
     }
 
-    /// An engine whose threads were slow to end cut off the connection with its former number: that of another module.
+    /// Regression test: an engine whose threads were slow to exit aborted the connection by its old
+    /// number, which by then belonged to another module.
     #[test]
-    fn who_has_left_cuts_nobody_else_off() {
+    fn abort_after_unmount_does_not_affect_newer_mount() {
         sys::in_private_mounts(|| {
             let temp = tempfile::tempdir().unwrap();
-            let mounted = || {
+            let mount_temp_dir = || {
                 let root = rustix::fs::open(
                     temp.path(),
                     OFlags::RDONLY | OFlags::DIRECTORY,
@@ -262,15 +287,18 @@ mod tests {
                 )
                 .unwrap();
                 mount(
-                    Arc::new(Volume::new(Objects::new(root).unwrap(), Default::default())),
+                    Arc::new(ReplicatedDir::new(
+                        Objects::new(root).unwrap(),
+                        Default::default(),
+                    )),
                     temp.path(),
                     false,
                 )
                 .unwrap()
             };
-            let mut first = mounted();
+            let mut first = mount_temp_dir();
             first.unmount(true).unwrap();
-            let mut second = mounted();
+            let mut second = mount_temp_dir();
             first.abort().unwrap();
             rustix::fs::statvfs(temp.path()).unwrap();
             second.abort().unwrap();

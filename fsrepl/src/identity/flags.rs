@@ -4,8 +4,10 @@
 //! socket, where the other process may be one version older. MessagePack encodes it as an array,
 //! so the order of the fields must not change.
 
-use super::{Activity, Cache, ConflictCopy, Identity, Origin, ReplicaState, Right, Role, Side};
-use crate::report::Data;
+use super::{
+    Activity, Cache, ConflictCopy, Identity, LeaseHolder, Origin, ReplicaState, Role, Side,
+};
+use crate::report::DataState;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use uuid::Uuid;
 
@@ -20,7 +22,7 @@ pub struct IdentityFlags {
     base: Uuid,
     history: Vec<Uuid>,
     role: Role,
-    data: Data,
+    data: DataState,
     /// The node began a generation of its own since the pair was last in sync.
     peer_outdated: bool,
     /// The pair was in sync and the session was not closed cleanly.
@@ -45,7 +47,7 @@ pub struct IdentityFlags {
     #[serde(default)]
     yielded_to: Option<Uuid>,
     #[serde(default)]
-    right: Right,
+    right: LeaseHolder,
     #[serde(default)]
     peer: Uuid,
     #[serde(default)]
@@ -72,9 +74,9 @@ impl IdentityFlags {
             Activity::Clean(self.role)
         };
         match self.data {
-            Data::Inconsistent => ReplicaState::Inconsistent(Cache::Intact),
-            Data::Uptodate => ReplicaState::Uptodate(activity),
-            Data::Outdated => ReplicaState::Outdated(activity),
+            DataState::Inconsistent => ReplicaState::Inconsistent(Cache::Intact),
+            DataState::Uptodate => ReplicaState::Uptodate(activity),
+            DataState::Outdated => ReplicaState::Outdated(activity),
         }
     }
 }
@@ -94,11 +96,11 @@ impl From<IdentityFlags> for Identity {
             checkpoint: flags.checkpoint,
             session: flags.session,
             last_sync: flags.last_sync,
-            led: flags.led,
+            primary_generations: flags.led,
             intent: flags.intent,
-            tried: flags.tried,
+            abandoned_intents: flags.tried,
             yielded_to: flags.yielded_to,
-            right: flags.right,
+            lease_holder: flags.right,
             peer: flags.peer,
             replaced: flags.replaced,
         }
@@ -127,11 +129,11 @@ impl From<Identity> for IdentityFlags {
             checkpoint: identity.checkpoint,
             session: identity.session,
             last_sync: identity.last_sync,
-            led: identity.led,
+            led: identity.primary_generations,
             intent: identity.intent,
-            tried: identity.tried,
+            tried: identity.abandoned_intents,
             yielded_to: identity.yielded_to,
-            right: identity.right,
+            right: identity.lease_holder,
             peer: identity.peer,
             replaced: identity.replaced,
         }
@@ -144,16 +146,18 @@ pub(crate) mod on_wire {
 
     /// Sends the exact state only if the secondary must act on it. An older secondary rejects the
     /// longer message, which is safer than overwriting its data without a conflict copy.
-    pub fn serialize<S: Serializer>(identity: &Identity, to: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(identity: &Identity, serializer: S) -> Result<S::Ok, S::Error> {
         let mut flags = IdentityFlags::from(identity.clone());
         flags
             .state
             .take_if(|state| !state.origin().may_lack_writes());
-        flags.serialize(to)
+        flags.serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Box<Identity>, D::Error> {
-        Ok(Box::new(IdentityFlags::deserialize(from)?.into()))
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Box<Identity>, D::Error> {
+        Ok(Box::new(IdentityFlags::deserialize(deserializer)?.into()))
     }
 }
 
@@ -162,12 +166,20 @@ pub(crate) mod on_control_socket {
     use super::*;
 
     #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
-    pub fn serialize<S: Serializer>(identity: &Option<Identity>, to: S) -> Result<S::Ok, S::Error> {
-        identity.clone().map(IdentityFlags::from).serialize(to)
+    pub fn serialize<S: Serializer>(
+        identity: &Option<Identity>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        identity
+            .clone()
+            .map(IdentityFlags::from)
+            .serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Identity>, D::Error> {
-        Ok(Option::<IdentityFlags>::deserialize(from)?.map(Identity::from))
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Identity>, D::Error> {
+        Ok(Option::<IdentityFlags>::deserialize(deserializer)?.map(Identity::from))
     }
 }
 
@@ -179,8 +191,8 @@ mod tests {
     struct OnWire(#[serde(with = "on_wire")] Box<Identity>);
 
     #[test]
-    fn the_wire_preserves_what_the_secondary_decides_by() {
-        for state in super::super::state::tests::all() {
+    fn wire_format_preserves_state_used_for_admission() {
+        for state in super::super::state::tests::all_states() {
             let sent = Identity {
                 state,
                 ..Identity::create("n")

@@ -3,7 +3,7 @@
 //! This module performs no I/O and knows nothing about directories. The engine, the daemon and the
 //! simulator all change the state through it. ADR 61 lists the transitions.
 
-use crate::report::Data;
+use crate::report::DataState;
 use serde::{Deserialize, Serialize};
 
 /// The durable state of a replica: whether its data is complete and current, and its last use.
@@ -108,11 +108,11 @@ impl Origin {
 
 impl ReplicaState {
     /// Returns the data state that `status` reports.
-    pub fn data(self) -> Data {
+    pub fn data(self) -> DataState {
         match self {
-            ReplicaState::Inconsistent(_) => Data::Inconsistent,
-            ReplicaState::Uptodate(_) => Data::Uptodate,
-            ReplicaState::Outdated(_) => Data::Outdated,
+            ReplicaState::Inconsistent(_) => DataState::Inconsistent,
+            ReplicaState::Uptodate(_) => DataState::Uptodate,
+            ReplicaState::Outdated(_) => DataState::Outdated,
         }
     }
 
@@ -222,13 +222,13 @@ impl ReplicaState {
         ReplicaState::Inconsistent(self.cache().unwrap_or(Cache::Intact))
     }
 
-    /// Transition: the primary is about to tell the secondary that the resync is complete.
+    /// Transition: the primary is about to notify the secondary that the resync is complete.
     #[must_use]
     pub fn begin_mirroring(self, side: Side) -> ReplicaState {
         self.map_activity(|_| Activity::Mirrored(side, Cache::Intact))
     }
 
-    /// Transition: the secondary was not told after all. `previous` is the state before
+    /// Transition: the secondary was not notified after all. `previous` is the state before
     /// [`ReplicaState::begin_mirroring`].
     #[must_use]
     pub fn abort_mirroring(self, previous: ReplicaState) -> ReplicaState {
@@ -335,7 +335,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Returns every state.
-    pub(in crate::identity) fn all() -> Vec<ReplicaState> {
+    pub(in crate::identity) fn all_states() -> Vec<ReplicaState> {
         let caches = [Cache::Intact, Cache::Lost];
         let mut activities = vec![
             Activity::Flushed,
@@ -360,14 +360,19 @@ pub(super) mod tests {
         }
         activities
             .into_iter()
-            .flat_map(|one| [ReplicaState::Uptodate(one), ReplicaState::Outdated(one)])
+            .flat_map(|activity| {
+                [
+                    ReplicaState::Uptodate(activity),
+                    ReplicaState::Outdated(activity),
+                ]
+            })
             .chain(caches.map(ReplicaState::Inconsistent))
             .collect()
     }
 
     #[test]
-    fn a_flush_after_a_lost_cache_changes_nothing() {
-        for state in all() {
+    fn flush_after_cache_loss_changes_nothing() {
+        for state in all_states() {
             let lost = state.lose_cache();
             if lost.cache().is_some() {
                 assert_eq!(lost.close_after_flush(), lost);
@@ -378,8 +383,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_clean_copy_survives_the_loss_of_the_cache() {
-        for state in all().into_iter().filter(|s| s.has_all_mirrored_writes()) {
+    fn clean_copy_survives_cache_loss() {
+        for state in all_states()
+            .into_iter()
+            .filter(|s| s.has_all_mirrored_writes())
+        {
             let clean = state.close_after_flush().lose_cache();
             assert!(clean.has_all_mirrored_writes(), "{state:?}");
             assert_eq!((clean.role(), clean.data()), (state.role(), state.data()));
@@ -387,8 +395,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn unreplicated_writes_and_a_doubtful_origin_outlast_everything_but_a_resync() {
-        for state in all().into_iter().filter(|state| state.is_alone()) {
+    fn only_resync_clears_unreplicated_writes_and_doubtful_origin() {
+        for state in all_states().into_iter().filter(|state| state.is_alone()) {
             for next in [
                 state.outdate(),
                 state.lose_cache(),
@@ -405,7 +413,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_degraded_primary_depends_on_its_cache_until_it_has_flushed() {
+    fn degraded_primary_depends_on_cache_until_flushed() {
         let degraded = ReplicaState::in_sync(Side::Primary).begin_generation();
         assert_eq!(degraded.lose_cache().origin(), Origin::LostCache);
         let flushed = degraded.flush_primary();

@@ -1,76 +1,78 @@
-//! Whether a receiver may take a sender's data, and what has to be compared then: one table over the generations
-//! of both. In words: docs/generations.md. Clocks decide nothing.
+//! Decides whether a receiver may accept a sender's data, and how much must then be compared. The
+//! decision is a table over the generations of both nodes and never depends on clocks. See
+//! `docs/generations.md`.
 
 use super::identity::{ConflictScope, Identity, Origin, Role};
 use crate::replica::Compare;
-use crate::report::Data;
+use crate::report::DataState;
 
-/// What the sender says of itself.
+/// The state that the sender reports in the handshake.
 #[derive(Clone, Debug)]
 pub struct Sender<'a> {
     pub identity: &'a Identity,
-    /// Its machine went down while the pair was in sync.
+    /// True if its machine crashed while the pair was in sync.
     pub lost_power: bool,
 }
 
-/// What the receiver has.
+/// The state of the receiver.
 #[derive(Clone, Debug, Default)]
 pub struct Local {
-    /// Its identity, if it is a replica.
+    /// The identity, or `None` if the directory is not a replica.
     pub identity: Option<Identity>,
-    /// The directory holds anything that an application could miss ([`has_data`]).
+    /// True if the directory contains application data ([`has_data`]).
     pub has_data: bool,
-    /// Its machine went down while the pair was in sync.
+    /// True if its machine crashed while the pair was in sync.
     pub lost_power: bool,
-    /// It lost its page cache since a copy into it began.
+    /// True if it has lost its page cache since a resync into it began.
     pub rebooted: bool,
 }
 
-/// What a receiver loses by taking a sender's data.
+/// The local data that a receiver must preserve before it accepts the sender's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GivesUp {
-    /// Nothing of its own.
+pub enum Preserve {
+    /// The receiver has no unique data.
     Nothing,
     /// Data of the same set that the sender may lack. It needs a conflict copy.
     Conflict(ConflictScope),
-    /// Everything that is in the directory.
+    /// The whole content of the directory, which is unrelated to the sender's data.
     Everything,
 }
 
-/// The answer, with its reason for people and for machines.
+/// The admission decision, with a reason for the operator and a stable code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Take the sender's data.
+    /// Accept the sender's data.
     Accept {
-        /// In the operator's words.
+        /// The explanation for the operator.
         reason: String,
-        /// Stable.
+        /// The stable reason code.
         reason_code: &'static str,
-        /// What has to be compared.
+        /// What the resync must compare.
         compare: Compare,
-        /// What is to be kept aside first.
-        gives_up: GivesUp,
+        /// The data to save as a conflict copy first.
+        preserve: Preserve,
     },
-    /// Leave the local data alone.
+    /// Refuse, and leave the local data unchanged.
     Refuse {
-        /// In the operator's words.
+        /// The explanation for the operator.
         reason: String,
-        /// Stable.
+        /// The stable reason code.
         reason_code: &'static str,
-        /// What to do next.
-        cure: String,
+        /// The suggested next step.
+        hint: String,
     },
 }
 
-/// Whether these names in the root of a directory are data. `lost+found` comes with a file
-/// system, the hidden directory is ours.
+/// Returns true if these top-level names of a directory include application data. `lost+found`
+/// belongs to the file system, and `.understudy` to the replica.
 pub fn has_data<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> bool {
     names
         .into_iter()
         .any(|name| !matches!(name, b"." | b".." | b"lost+found" | b".understudy"))
 }
 
-/// How the local generation stands to the sender's. The rows of the table, first match wins.
+/// The relation of the local generation to the sender's. The variants are the rows of the decision
+/// table; the first match wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Relation {
     Replaced,
@@ -87,11 +89,11 @@ enum Relation {
 }
 
 fn relation(sender: &Identity, local: &Local) -> Relation {
-    let own = local.identity.as_ref();
-    if own.is_some_and(|own| sender.replaced.contains(&own.node)) {
+    let local_identity = local.identity.as_ref();
+    if local_identity.is_some_and(|local_identity| sender.replaced.contains(&local_identity.node)) {
         return Relation::Replaced;
     }
-    if own.is_some_and(|own| own.replaced.contains(&sender.node)) {
+    if local_identity.is_some_and(|local_identity| local_identity.replaced.contains(&sender.node)) {
         return Relation::SenderReplaced;
     }
     if sender.current.is_nil() {
@@ -101,134 +103,146 @@ fn relation(sender: &Identity, local: &Local) -> Relation {
         .identity
         .as_ref()
         .filter(|identity| identity.set == sender.set);
-    let Some(own) = same_set else {
+    let Some(local_identity) = same_set else {
         return match (local.has_data, &local.identity) {
             (false, _) => Relation::Empty,
             (true, Some(_)) => Relation::Foreign,
             (true, None) => Relation::Unmarked,
         };
     };
-    let local_known = sender.history.contains(&own.current);
-    let sender_known = own.history.contains(&sender.current);
-    match (own.current == sender.current, local_known, sender_known) {
-        _ if own.current.is_nil() => Relation::Unfinished,
+    let local_in_sender_history = sender.history.contains(&local_identity.current);
+    let sender_in_local_history = local_identity.history.contains(&sender.current);
+    match (
+        local_identity.current == sender.current,
+        local_in_sender_history,
+        sender_in_local_history,
+    ) {
+        _ if local_identity.current.is_nil() => Relation::Unfinished,
         (true, _, _) => Relation::Same,
         (_, true, false) => Relation::Older,
         (_, false, true) => Relation::Newer,
-        // Each in the other's past contradicts itself: as unsafe as two own histories.
+        // Two generations cannot each precede the other. Treat this contradiction like diverged
+        // histories.
         (_, true, true) | (_, false, false) => Relation::Diverged,
     }
 }
 
-/// Decides whether a receiver with `local` takes the data of `sender`. Generations decide, never
-/// times. `discard_local` is the operator's word that local data may be lost; it does not
-/// cover data that is *newer* than the sender's, because a service file may carry it for years.
+/// Decides whether a receiver in state `local` accepts the data of `sender`. The decision depends
+/// on generations, never on timestamps.
+///
+/// `discard_local` is the operator's permission to overwrite local data. It does not cover data
+/// that is *newer* than the sender's, because the option may stay in a service file for years.
 pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admission {
-    let tracked = local
+    let compare_mode = local
         .identity
         .as_ref()
-        .map_or(Compare::Content, |own| tracking(sender.identity, own));
+        .map_or(Compare::Content, |local_identity| {
+            required_comparison(sender.identity, local_identity)
+        });
     let relation = relation(sender.identity, local);
     let preserving = |admission| {
-        let scope = conflict(
+        let scope = conflict_scope(
             sender.identity,
             local,
             relation == Relation::Diverged,
-            tracked,
+            compare_mode,
         );
-        give_up(scope.map_or(GivesUp::Nothing, GivesUp::Conflict), admission)
+        with_preservation(
+            scope.map_or(Preserve::Nothing, Preserve::Conflict),
+            admission,
+        )
     };
     match (relation, discard_local) {
         (Relation::Replaced, _) => refuse(
             "replaced",
-            "this disk was replaced: the other node goes on with another one in its place",
-            "to join it again with a first copy, move .understudy out of this directory (trees that were kept lie in it) and remove its record in \
-             the state directory; what the directory holds is kept aside then",
+            "this disk was replaced: the other node now replicates to another disk",
+            "to rejoin with a full copy, move .understudy (which holds any conflict copies) out of this directory and remove its record from the state directory; the directory's content is then saved as a conflict copy",
         ),
         (Relation::SenderReplaced, _) => refuse(
             "sender_replaced",
-            "the sender's disk was replaced: another one is in its place",
-            "let it follow this node: move .understudy out of its directory, and remove its record in the state directory there",
+            "the sender's disk has been replaced by another one",
+            "make the sender the secondary: move .understudy out of its directory and remove its record from the state directory on that node",
         ),
         (Relation::SenderIncomplete, _) => refuse(
             "sender_incomplete",
-            "the sender's own copy was never completed",
-            "let the node that has the whole data send",
+            "the sender's first copy was never completed",
+            "start the node that has the complete data as the primary",
         ),
         (Relation::Empty, _) => accept(
             "local_empty",
             "the directory is empty: everything is copied",
             Compare::Attributes,
         ),
-        // After a crash a file can have its size and time without its content.
+        // After a crash, a file can have the correct size and time but not the content.
         (Relation::Unfinished, _) if local.rebooted => accept(
             "copy_unfinished",
-            "the first copy goes on; this machine went down meanwhile, so content is compared",
+            "resuming the first copy; this machine crashed in the meantime, so content is compared",
             Compare::Content,
         ),
         (Relation::Unfinished, _) => accept(
             "copy_unfinished",
-            "the first copy goes on",
+            "resuming the first copy",
             Compare::Attributes,
         ),
-        (Relation::Same, _) if sender.lost_power && holds_more(local) => refuse(
+        (Relation::Same, _) if sender.lost_power && has_all_acked_writes(local) => refuse(
             "sender_lost_power",
-            "the sender's machine went down while both were in sync, and this node's did not: acknowledged changes may be here only",
+            "the sender's machine crashed while both nodes were in sync, and this node did not: some acknowledged writes may exist only here",
             "run `understudy mount` on this node and `understudy receive` on the other",
         ),
         (Relation::Same, _) => preserving(accept(
             "same_generation",
-            words("the same generation on both sides", tracked),
-            tracked,
+            with_compare_note("both nodes have the same generation", compare_mode),
+            compare_mode,
         )),
         (Relation::Older, _) => preserving(accept(
             "local_outdated",
-            words("the sender went on alone", tracked),
-            tracked,
+            with_compare_note("the sender continued without this node", compare_mode),
+            compare_mode,
         )),
         (Relation::Newer, _) => refuse(
             "local_newer",
-            "this node's data is newer: it went on alone after the sender's",
-            "run `understudy mount` on this node and `understudy receive` on the other; to give up what only this \
-             node has, move .understudy out of this directory and start with --discard-local",
+            "this node's data is newer: it continued from the sender's generation without the sender",
+            "run `understudy mount` on this node and `understudy receive` on the other; to discard the changes that only this node has, move .understudy out of this directory and start with --discard-local",
         ),
         (Relation::Diverged, true) => {
-            let reason = words(
-                "what this node changed alone is given up by --discard-local",
-                tracked,
+            let reason = with_compare_note(
+                "this node's diverged changes are discarded because of --discard-local",
+                compare_mode,
             );
-            preserving(accept("local_discarded", reason, tracked))
+            preserving(accept("local_discarded", reason, compare_mode))
         }
         (Relation::Foreign | Relation::Unmarked, true) => {
-            let reason = "the local data is kept aside and given up by --discard-local";
-            give_up(
-                GivesUp::Everything,
+            let reason = "the local data is saved as a conflict copy and replaced because of --discard-local";
+            with_preservation(
+                Preserve::Everything,
                 accept("local_discarded", reason, Compare::Attributes),
             )
         }
         (Relation::Diverged, false) => refuse(
             "diverged",
-            "both nodes went on alone: each has changes that the other lacks",
-            "choose the side to keep, and start `understudy receive` on the other one with --discard-local",
+            "split brain: both nodes continued independently, and each has changes that the other lacks",
+            "choose the node whose data to keep, and start `understudy receive` on the other one with --discard-local",
         ),
         (Relation::Foreign, false) => refuse(
             "other_set",
-            "the directory is a replica of something else",
-            "name the right directory, or give up its data with --discard-local",
+            "the directory is a replica of a different data set",
+            "specify the correct directory, or discard its data with --discard-local",
         ),
         (Relation::Unmarked, false) => refuse(
             "unrelated_data",
-            "the directory holds data that is no replica of the sender's",
-            "empty it, name another directory, or give up its data with --discard-local",
+            "the directory contains data that is not a replica of the sender's",
+            "empty it, specify another directory, or discard its data with --discard-local",
         ),
     }
 }
 
-fn words(reason: &str, compare: Compare) -> String {
+fn with_compare_note(reason: &str, compare: Compare) -> String {
     match compare {
-        Compare::Changed => format!("{reason}: what changed is compared"),
+        Compare::Changed => format!("{reason}: only the changed data is compared"),
         Compare::Attributes | Compare::Content => {
-            format!("{reason}, and change tracking does not reach back: everything is compared")
+            format!(
+                "{reason}, but the activity log does not cover all differences: everything is compared"
+            )
         }
     }
 }
@@ -242,43 +256,42 @@ fn is_restored(sender: &Identity, receiver: &Identity) -> bool {
 }
 
 /// Returns true if the receiver is known to have every write acknowledged in its generation.
-fn holds_more(local: &Local) -> bool {
-    local
-        .identity
-        .as_ref()
-        .is_some_and(|own| own.state.has_all_mirrored_writes() && own.data() == Data::Uptodate)
-        && !local.lost_power
+fn has_all_acked_writes(local: &Local) -> bool {
+    local.identity.as_ref().is_some_and(|local_identity| {
+        local_identity.state.has_all_mirrored_writes()
+            && local_identity.data() == DataState::Uptodate
+    }) && !local.lost_power
 }
 
 /// Returns what the receiver must preserve because the sender may lack it.
 ///
 /// `has_diverged` is true if neither history continues the other. A receiver that is merely behind
 /// needs no copy, because the sender's history contains all of its writes.
-fn conflict(
+fn conflict_scope(
     sender: &Identity,
     local: &Local,
     has_diverged: bool,
     compare: Compare,
 ) -> Option<ConflictScope> {
-    let own = local.identity.as_ref()?;
+    let local_identity = local.identity.as_ref()?;
     // An inconsistent copy dealt with its obligation before its resync began.
-    if own.set != sender.set || own.data() == Data::Inconsistent {
+    if local_identity.set != sender.set || local_identity.data() == DataState::Inconsistent {
         return None;
     }
-    let has_all_writes = own.state.has_all_mirrored_writes() && !local.lost_power;
+    let has_all_writes = local_identity.state.has_all_mirrored_writes() && !local.lost_power;
     let origin = sender.state.origin();
     // The operator may also have chosen a disk that was restored from an old image.
     let is_overruled = origin == Origin::Forced && (has_all_writes || compare != Compare::Changed);
     let may_differ_anywhere = has_diverged
         || is_overruled
-        || is_restored(sender, own)
-        || own.state.has_unreplicated_writes();
+        || is_restored(sender, local_identity)
+        || local_identity.state.has_unreplicated_writes();
     // This applies even if the receiver has lost its cache too: the two kernels may have written
     // back different pages.
     if !may_differ_anywhere && origin != Origin::LostCache {
         return None;
     }
-    Some(match (compare, own.state.role()) {
+    Some(match (compare, local_identity.state.role()) {
         (Compare::Changed, Role::Primary) => ConflictScope::Changes,
         // A secondary's activity log does not name the writes that it received.
         (Compare::Changed, _) if !may_differ_anywhere => ConflictScope::ChangesOfBoth,
@@ -286,19 +299,24 @@ fn conflict(
     })
 }
 
-/// What the dirty logs of both sides are good for. They name everything in which the replicas differ if both
-/// count since the point at which the replicas were equal last, or since an earlier one. The secondary records that
-/// point first; a primary that went down before it did the same still counts since the one before.
-fn tracking(sender: &Identity, own: &Identity) -> Compare {
-    let counting = !sender.base.is_nil() && !own.base.is_nil();
-    let common =
-        own.base == sender.base || own.base == sender.current || sender.base == own.current;
-    let common = counting && common;
-    // A disk that was put back in time does not know the last session, or lacks checkpoints of it. A checkpoint is
-    // noted by the secondary first, so one apart is a crash between the two.
-    let rolled_back =
-        own.session != sender.session || own.checkpoint.abs_diff(sender.checkpoint) > 1;
-    if common && !rolled_back {
+/// Determines how much the resync must compare.
+///
+/// The activity logs of both nodes together cover every difference if both have been recording
+/// since the last point at which the replicas were equal, or since an earlier one. The secondary
+/// records that point first; a primary that crashed before doing the same is still recording since
+/// the previous one.
+fn required_comparison(sender: &Identity, local_identity: &Identity) -> Compare {
+    let both_have_base = !sender.base.is_nil() && !local_identity.base.is_nil();
+    let has_common_base = local_identity.base == sender.base
+        || local_identity.base == sender.current
+        || sender.base == local_identity.current;
+    let has_common_base = both_have_base && has_common_base;
+    // A disk that was restored from an old image lacks the last session or some of its checkpoints.
+    // The secondary records a checkpoint first, so a difference of one only means a crash between
+    // the two writes.
+    let rolled_back = local_identity.session != sender.session
+        || local_identity.checkpoint.abs_diff(sender.checkpoint) > 1;
+    if has_common_base && !rolled_back {
         Compare::Changed
     } else {
         Compare::Content
@@ -310,12 +328,12 @@ fn accept(reason_code: &'static str, reason: impl Into<String>, compare: Compare
         reason: reason.into(),
         reason_code,
         compare,
-        gives_up: GivesUp::Nothing,
+        preserve: Preserve::Nothing,
     }
 }
 
-fn give_up(gives_up: GivesUp, verdict: Admission) -> Admission {
-    match verdict {
+fn with_preservation(preserve: Preserve, admission: Admission) -> Admission {
+    match admission {
         Admission::Accept {
             reason,
             reason_code,
@@ -325,17 +343,17 @@ fn give_up(gives_up: GivesUp, verdict: Admission) -> Admission {
             reason,
             reason_code,
             compare,
-            gives_up,
+            preserve,
         },
         refused => refused,
     }
 }
 
-fn refuse(reason_code: &'static str, reason: &str, cure: &str) -> Admission {
+fn refuse(reason_code: &'static str, reason: &str, hint: &str) -> Admission {
     Admission::Refuse {
         reason: reason.to_owned(),
         reason_code,
-        cure: cure.to_owned(),
+        hint: hint.to_owned(),
     }
 }
 
@@ -348,7 +366,7 @@ mod tests {
     const BOOT: &str = "this boot";
 
     fn local(identity: &Identity) -> Local {
-        let lost_power = identity.lost_power(BOOT);
+        let lost_power = identity.has_lost_cache(BOOT);
         Local {
             identity: Some(identity.clone()),
             has_data: true,
@@ -357,26 +375,26 @@ mod tests {
         }
     }
 
-    /// A pair in sync: `(sender, receiver)`.
+    /// Returns an in-sync pair as `(sender, receiver)`.
     fn pair() -> (Identity, Identity) {
         let mut sender = Identity::create("s");
         let mut receiver = Identity::join(&sender, "r", BOOT);
         receiver.adopt(&sender);
-        receiver.now_in_sync(Side::Secondary, BOOT.into());
-        sender.now_in_sync(Side::Primary, BOOT.into());
+        receiver.record_in_sync(Side::Secondary, BOOT.into());
+        sender.record_in_sync(Side::Primary, BOOT.into());
         (sender, receiver)
     }
 
-    /// One side goes on without the other.
-    fn alone(identity: &mut Identity) {
-        identity.begin(Uuid::new_v4(), &[], identity.boot_id.clone());
+    /// Makes one node continue degraded.
+    fn continue_degraded(identity: &mut Identity) {
+        identity.begin_generation(Uuid::new_v4(), &[], identity.boot_id.clone());
     }
 
-    fn ask(sender: &Identity, local: &Local, discard: bool) -> Admission {
+    fn admit(sender: &Identity, local: &Local, discard: bool) -> Admission {
         decide(
             &Sender {
                 identity: sender,
-                lost_power: sender.lost_power(BOOT),
+                lost_power: sender.has_lost_cache(BOOT),
             },
             local,
             discard,
@@ -384,35 +402,35 @@ mod tests {
     }
 
     #[track_caller]
-    fn accepts(
+    fn assert_accepts(
         sender: &Identity,
         local: Local,
         discard: bool,
         code: &str,
-        wanted: Compare,
-    ) -> GivesUp {
-        match ask(sender, &local, discard) {
+        expected_compare: Compare,
+    ) -> Preserve {
+        match admit(sender, &local, discard) {
             Admission::Accept {
                 reason_code,
                 compare,
-                gives_up,
+                preserve,
                 ..
             } => {
-                assert_eq!((reason_code, compare), (code, wanted));
-                gives_up
+                assert_eq!((reason_code, compare), (code, expected_compare));
+                preserve
             }
             refused => panic!("{refused:?}"),
         }
     }
 
     #[track_caller]
-    fn refuses(sender: &Identity, local: Local, discard: bool, code: &str) {
-        match ask(sender, &local, discard) {
+    fn assert_refuses(sender: &Identity, local: Local, discard: bool, code: &str) {
+        match admit(sender, &local, discard) {
             Admission::Refuse {
-                reason_code, cure, ..
+                reason_code, hint, ..
             } => {
                 assert_eq!(reason_code, code);
-                assert!(!cure.is_empty());
+                assert!(!hint.is_empty());
             }
             accepted => panic!("{accepted:?}"),
         }
@@ -420,9 +438,9 @@ mod tests {
 
     /// Returns the conflict copy that `receiver` must make for `sender`.
     fn conflict_of(sender: &Identity, receiver: &Identity) -> Option<ConflictScope> {
-        match ask(sender, &local(receiver), false) {
+        match admit(sender, &local(receiver), false) {
             Admission::Accept {
-                gives_up: GivesUp::Conflict(scope),
+                preserve: Preserve::Conflict(scope),
                 ..
             } => Some(scope),
             Admission::Accept { .. } => None,
@@ -431,23 +449,23 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_is_merely_behind_is_not_preserved() {
+    fn outdated_copy_needs_no_conflict_copy() {
         let (mut primary, mut secondary) = pair();
         let crashed = primary.clone();
-        alone(&mut primary);
+        continue_degraded(&mut primary);
         assert_eq!(conflict_of(&primary, &secondary), None);
-        alone(&mut secondary);
+        continue_degraded(&mut secondary);
         assert_eq!(conflict_of(&secondary, &crashed), None);
     }
 
     #[test]
     fn writes_acknowledged_alone_are_preserved_even_without_change_tracking() {
         let (mut primary, mut secondary) = pair();
-        alone(&mut primary);
-        secondary.begin(Uuid::new_v4(), &[primary.current], BOOT.into());
+        continue_degraded(&mut primary);
+        secondary.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
         let scope = conflict_of(&secondary, &primary);
         assert_eq!(scope, Some(ConflictScope::Changes));
-        primary.counts_no_more();
+        primary.require_full_resync();
         let scope = conflict_of(&secondary, &primary);
         assert_eq!(scope, Some(ConflictScope::Everything));
     }
@@ -456,45 +474,45 @@ mod tests {
     fn unflushed_writes_are_preserved_if_the_primary_started_without_its_cache() {
         for side in [Side::Primary, Side::AsyncPrimary] {
             let (mut primary, mut secondary) = pair();
-            primary.now_in_sync(side, BOOT.into());
+            primary.record_in_sync(side, BOOT.into());
             primary.state = primary.state.lose_cache();
-            alone(&mut primary);
+            continue_degraded(&mut primary);
             let expected = Some(ConflictScope::ChangesOfBoth);
             assert_eq!(conflict_of(&primary, &secondary), expected);
             secondary.state = secondary.state.lose_cache();
             assert_eq!(conflict_of(&primary, &secondary), expected);
-            secondary.counts_no_more();
+            secondary.require_full_resync();
             let scope = conflict_of(&primary, &secondary);
             assert_eq!(scope, Some(ConflictScope::Everything));
         }
     }
 
     #[test]
-    fn a_newer_copy_is_preserved_if_an_operator_chose_an_old_disk_image() {
+    fn newer_copy_is_preserved_if_old_image_was_forced() {
         let (mut primary, mut secondary) = pair();
         let mut image = secondary.clone();
-        alone(&mut primary);
+        continue_degraded(&mut primary);
         secondary.adopt(&primary);
-        primary.now_in_sync(Side::Primary, BOOT.into());
+        primary.record_in_sync(Side::Primary, BOOT.into());
         primary.close_after_flush();
-        image.begin(Uuid::new_v4(), &[primary.current], BOOT.into());
+        image.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
         image.mark_forced();
         let scope = conflict_of(&image, &primary);
         assert_eq!(scope, Some(ConflictScope::Everything));
     }
 
     #[test]
-    fn a_cleanly_stopped_secondary_refuses_a_sender_that_lost_its_cache() {
+    fn clean_secondary_refuses_sender_with_lost_cache() {
         let (mut primary, mut secondary) = pair();
         primary.state = primary.state.lose_cache();
         secondary.close_after_flush();
-        refuses(&primary, local(&secondary), false, "sender_lost_power");
+        assert_refuses(&primary, local(&secondary), false, "sender_lost_power");
     }
 
     #[test]
-    fn empty_accepts() {
+    fn empty_directory_accepts_any_sender() {
         let (sender, _) = pair();
-        accepts(
+        assert_accepts(
             &sender,
             Local::default(),
             false,
@@ -505,22 +523,22 @@ mod tests {
             identity: Some(Identity::create("x")),
             ..Local::default()
         };
-        accepts(&sender, other, false, "local_empty", Compare::Attributes);
+        assert_accepts(&sender, other, false, "local_empty", Compare::Attributes);
     }
 
     #[test]
-    fn a_replaced_disk_is_refused_whatever_its_generation_in_either_role() {
+    fn replaced_disk_is_refused_in_either_role() {
         let (mut sender, receiver) = pair();
         sender.peer = receiver.node;
         sender.replace_peer();
         for discard in [false, true] {
-            refuses(&sender, local(&receiver), discard, "replaced");
-            refuses(&receiver, local(&sender), discard, "sender_replaced");
+            assert_refuses(&sender, local(&receiver), discard, "replaced");
+            assert_refuses(&receiver, local(&sender), discard, "sender_replaced");
         }
-        alone(&mut sender);
-        refuses(&sender, local(&receiver), false, "replaced");
-        // The new one in its place, and that one's new data.
-        accepts(
+        continue_degraded(&mut sender);
+        assert_refuses(&sender, local(&receiver), false, "replaced");
+        // The replacement disk is accepted, and its later generations still refuse the old disk.
+        assert_accepts(
             &sender,
             Local::default(),
             false,
@@ -529,24 +547,24 @@ mod tests {
         );
         let mut new = Identity::join(&sender, "r", BOOT);
         new.adopt(&sender);
-        new.now_in_sync(Side::Secondary, BOOT.into());
-        sender.now_in_sync(Side::Primary, BOOT.into());
-        accepts(
+        new.record_in_sync(Side::Secondary, BOOT.into());
+        sender.record_in_sync(Side::Primary, BOOT.into());
+        assert_accepts(
             &sender,
             local(&new),
             false,
             "same_generation",
             Compare::Changed,
         );
-        alone(&mut new);
-        refuses(&new, local(&receiver), true, "replaced");
+        continue_degraded(&mut new);
+        assert_refuses(&new, local(&receiver), true, "replaced");
     }
 
     #[test]
-    fn a_replica_of_which_nothing_is_known_but_that_it_was_replaced_is_compared_in_full() {
+    fn replacing_unknown_peer_forces_full_comparison() {
         let (mut sender, receiver) = pair();
         sender.replace_peer();
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
@@ -556,17 +574,18 @@ mod tests {
     }
 
     #[test]
-    fn same_generation_compares_what_changed() {
+    fn same_generation_compares_only_changes() {
         let (sender, receiver) = pair();
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "same_generation",
             Compare::Changed,
         );
-        // The roles changed: what the former primary had in flight is in its own marks.
-        accepts(
+        // With the roles swapped, the previous primary's in-flight writes are covered by its own
+        // activity log.
+        assert_accepts(
             &receiver,
             local(&sender),
             false,
@@ -576,10 +595,10 @@ mod tests {
     }
 
     #[test]
-    fn a_secondary_that_lost_power_gets_what_changed() {
+    fn crashed_secondary_compares_only_changes() {
         let (sender, mut receiver) = pair();
         receiver.boot_id = "an earlier boot".into();
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
@@ -589,12 +608,12 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_that_lost_power_alone_may_not_lead() {
+    fn crashed_sender_is_refused_by_intact_receiver() {
         let (mut sender, receiver) = pair();
         sender.boot_id = "an earlier boot".into();
-        refuses(&sender, local(&receiver), false, "sender_lost_power");
-        refuses(&sender, local(&receiver), true, "sender_lost_power");
-        accepts(
+        assert_refuses(&sender, local(&receiver), false, "sender_lost_power");
+        assert_refuses(&sender, local(&receiver), true, "sender_lost_power");
+        assert_accepts(
             &receiver,
             local(&sender),
             false,
@@ -604,11 +623,11 @@ mod tests {
     }
 
     #[test]
-    fn when_both_lost_power_whoever_is_started_as_primary_leads() {
+    fn sender_is_accepted_if_both_nodes_crashed() {
         let (mut sender, mut receiver) = pair();
         sender.boot_id = "an earlier boot".into();
         receiver.boot_id = "an earlier boot".into();
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
@@ -618,11 +637,11 @@ mod tests {
     }
 
     #[test]
-    fn after_a_clean_end_a_reboot_means_nothing() {
+    fn reboot_after_clean_shutdown_is_harmless() {
         let (mut sender, receiver) = pair();
         sender.close_after_flush();
         sender.boot_id = "an earlier boot".into();
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
@@ -632,17 +651,17 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_put_back_in_time_is_compared_in_full() {
+    fn restored_disk_is_compared_in_full() {
         let (mut sender, receiver) = pair();
         sender.checkpoint = receiver.checkpoint + 2;
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "same_generation",
             Compare::Content,
         );
-        accepts(
+        assert_accepts(
             &receiver,
             local(&sender),
             false,
@@ -650,16 +669,16 @@ mod tests {
             Compare::Content,
         );
         sender.checkpoint = receiver.checkpoint + 1;
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "same_generation",
             Compare::Changed,
         );
-        alone(&mut sender);
+        continue_degraded(&mut sender);
         sender.checkpoint = receiver.checkpoint + 7;
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
@@ -668,33 +687,34 @@ mod tests {
         );
     }
 
-    /// The disk of a primary was put back, which its session gave away; the session that compared everything was cut off
-    /// when both had noted its number, and the next one compared what changed.
+    /// Regression test: a primary's disk was restored from an image, which its session number
+    /// revealed. The full comparison was interrupted after both nodes had recorded the new number,
+    /// and the next session compared only the changes.
     #[test]
-    fn a_full_compare_that_was_cut_off_begins_anew() {
+    fn interrupted_full_comparison_is_repeated() {
         let (sender, mut receiver) = pair();
         receiver.session = sender.session + 1;
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "same_generation",
             Compare::Content,
         );
-        receiver.follow(BOOT.into());
-        receiver.counts_no_more();
+        receiver.begin_receiving(BOOT.into());
+        receiver.require_full_resync();
         receiver.session = sender.session;
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "same_generation",
             Compare::Content,
         );
-        // Until it was in sync.
+        // The full comparison is required until the pair has been in sync.
         receiver.adopt(&sender);
-        receiver.now_in_sync(Side::Secondary, BOOT.into());
-        accepts(
+        receiver.record_in_sync(Side::Secondary, BOOT.into());
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
@@ -704,30 +724,30 @@ mod tests {
     }
 
     #[test]
-    fn older_gets_what_changed_as_long_as_both_count_since_the_same_point() {
+    fn outdated_copy_with_common_base_compares_only_changes() {
         let (mut sender, mut receiver) = pair();
-        alone(&mut sender);
-        alone(&mut sender);
-        accepts(
+        continue_degraded(&mut sender);
+        continue_degraded(&mut sender);
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "local_outdated",
             Compare::Changed,
         );
-        // A resync that was not finished leaves the point where it was.
+        // An unfinished resync does not move the common base.
         receiver.state = receiver.state.begin_receiving();
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "local_outdated",
             Compare::Changed,
         );
-        // In sync with another replica meanwhile.
-        sender.now_in_sync(Side::Primary, BOOT.into());
-        alone(&mut sender);
-        accepts(
+        // The sender has been in sync with another replica in the meantime.
+        sender.record_in_sync(Side::Primary, BOOT.into());
+        continue_degraded(&mut sender);
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
@@ -737,21 +757,21 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_that_died_before_it_noted_the_sync_counts_since_the_one_before() {
+    fn primary_crash_before_recording_sync_keeps_previous_base() {
         let (mut sender, mut receiver) = pair();
-        alone(&mut sender);
+        continue_degraded(&mut sender);
         receiver.adopt(&sender);
-        receiver.now_in_sync(Side::Secondary, BOOT.into());
-        accepts(
+        receiver.record_in_sync(Side::Secondary, BOOT.into());
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "same_generation",
             Compare::Changed,
         );
-        // Promoted, and the former primary returns.
-        alone(&mut receiver);
-        accepts(
+        // The secondary is promoted, and the previous primary returns.
+        continue_degraded(&mut receiver);
+        assert_accepts(
             &receiver,
             local(&sender),
             false,
@@ -761,35 +781,36 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_back_is_outdated_and_compared_in_full() {
+    fn rolled_back_copy_is_outdated_and_fully_compared() {
         let (mut sender, mut receiver) = pair();
-        alone(&mut sender);
+        continue_degraded(&mut sender);
         let before = receiver.current;
-        receiver.follow(BOOT.into());
-        receiver.put_back(sender.current);
+        receiver.begin_receiving(BOOT.into());
+        receiver.record_rollback(sender.current);
         assert_eq!(
             (receiver.data(), receiver.current, receiver.yielded_to),
-            (Data::Outdated, before, Some(sender.current))
+            (DataState::Outdated, before, Some(sender.current))
         );
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
             "local_outdated",
             Compare::Content,
         );
-        // It is promoted, and the former primary returns: that one has what the other lacks.
-        alone(&mut receiver);
-        refuses(&receiver, local(&sender), false, "diverged");
+        // The rolled-back copy is promoted. The previous primary then returns with data that it
+        // lacks.
+        continue_degraded(&mut receiver);
+        assert_refuses(&receiver, local(&sender), false, "diverged");
         assert_eq!(
-            accepts(
+            assert_accepts(
                 &receiver,
                 local(&sender),
                 true,
                 "local_discarded",
                 Compare::Content
             ),
-            GivesUp::Conflict(ConflictScope::Everything)
+            Preserve::Conflict(ConflictScope::Everything)
         );
     }
 
@@ -799,38 +820,39 @@ mod tests {
             (
                 1,
                 0,
-                Data::Uptodate,
-                GivesUp::Conflict(ConflictScope::Everything),
+                DataState::Uptodate,
+                Preserve::Conflict(ConflictScope::Everything),
             ),
             (
                 0,
                 2,
-                Data::Outdated,
-                GivesUp::Conflict(ConflictScope::Everything),
+                DataState::Outdated,
+                Preserve::Conflict(ConflictScope::Everything),
             ),
-            (1, 0, Data::Inconsistent, GivesUp::Nothing),
+            (1, 0, DataState::Inconsistent, Preserve::Nothing),
         ] {
             let (mut sender, mut receiver) = pair();
             receiver.session = sender.session + sessions;
             receiver.checkpoint = sender.checkpoint + checkpoints;
             receiver.state = match data {
-                Data::Uptodate => receiver.state,
-                Data::Outdated => receiver.state.outdate(),
-                Data::Inconsistent => receiver.state.begin_receiving(),
+                DataState::Uptodate => receiver.state,
+                DataState::Outdated => receiver.state.outdate(),
+                DataState::Inconsistent => receiver.state.begin_receiving(),
             };
             for code in ["same_generation", "local_outdated"] {
-                let gives_up = accepts(&sender, local(&receiver), false, code, Compare::Content);
-                assert_eq!(gives_up, expected);
-                alone(&mut sender);
+                let preserve =
+                    assert_accepts(&sender, local(&receiver), false, code, Compare::Content);
+                assert_eq!(preserve, expected);
+                continue_degraded(&mut sender);
             }
         }
     }
 
     #[test]
-    fn what_never_was_in_sync_is_compared_in_full() {
+    fn replica_without_base_is_compared_in_full() {
         let (mut sender, receiver) = pair();
         sender.base = Uuid::nil();
-        accepts(
+        assert_accepts(
             &sender,
             local(&receiver),
             false,
@@ -840,12 +862,12 @@ mod tests {
     }
 
     #[test]
-    fn newer_refuses_also_when_told_to_discard() {
+    fn newer_receiver_refuses_despite_discard_local() {
         let (sender, mut receiver) = pair();
-        alone(&mut receiver);
-        refuses(&sender, local(&receiver), false, "local_newer");
-        refuses(&sender, local(&receiver), true, "local_newer");
-        refuses(
+        continue_degraded(&mut receiver);
+        assert_refuses(&sender, local(&receiver), false, "local_newer");
+        assert_refuses(&sender, local(&receiver), true, "local_newer");
+        assert_refuses(
             &sender,
             Local {
                 has_data: false,
@@ -857,39 +879,39 @@ mod tests {
     }
 
     #[test]
-    fn diverged_needs_the_word_and_keeps_what_is_lost() {
+    fn split_brain_requires_discard_local_and_conflict_copy() {
         let (mut sender, mut receiver) = pair();
-        alone(&mut sender);
-        alone(&mut receiver);
-        refuses(&sender, local(&receiver), false, "diverged");
+        continue_degraded(&mut sender);
+        continue_degraded(&mut receiver);
+        assert_refuses(&sender, local(&receiver), false, "diverged");
         assert_eq!(
-            accepts(
+            assert_accepts(
                 &sender,
                 local(&receiver),
                 true,
                 "local_discarded",
                 Compare::Changed
             ),
-            GivesUp::Conflict(ConflictScope::Changes)
+            Preserve::Conflict(ConflictScope::Changes)
         );
     }
 
     #[test]
     fn contradicting_histories_count_as_diverged() {
         let (mut sender, mut receiver) = pair();
-        alone(&mut sender);
-        alone(&mut receiver);
+        continue_degraded(&mut sender);
+        continue_degraded(&mut receiver);
         sender.history.push(receiver.current);
         receiver.history.push(sender.current);
-        refuses(&sender, local(&receiver), false, "diverged");
+        assert_refuses(&sender, local(&receiver), false, "diverged");
     }
 
     #[test]
-    fn an_unfinished_first_copy_goes_on() {
+    fn unfinished_first_copy_is_resumed() {
         let (mut sender, _) = pair();
         let mut joined = Identity::join(&sender, "r", BOOT);
-        alone(&mut sender);
-        accepts(
+        continue_degraded(&mut sender);
+        assert_accepts(
             &sender,
             local(&joined),
             false,
@@ -897,7 +919,7 @@ mod tests {
             Compare::Attributes,
         );
         joined.boot_id = "an earlier boot".into();
-        accepts(
+        assert_accepts(
             &sender,
             local(&joined),
             false,
@@ -907,54 +929,54 @@ mod tests {
     }
 
     #[test]
-    fn other_sets_and_unmarked_data_need_the_word() {
+    fn unrelated_data_requires_discard_local() {
         let (sender, _) = pair();
         let foreign = local(&Identity::create("x"));
-        refuses(&sender, foreign.clone(), false, "other_set");
+        assert_refuses(&sender, foreign.clone(), false, "other_set");
         assert_eq!(
-            accepts(
+            assert_accepts(
                 &sender,
                 foreign,
                 true,
                 "local_discarded",
                 Compare::Attributes
             ),
-            GivesUp::Everything
+            Preserve::Everything
         );
         let unmarked = Local {
             has_data: true,
             ..Local::default()
         };
-        refuses(&sender, unmarked.clone(), false, "unrelated_data");
+        assert_refuses(&sender, unmarked.clone(), false, "unrelated_data");
         assert_eq!(
-            accepts(
+            assert_accepts(
                 &sender,
                 unmarked,
                 true,
                 "local_discarded",
                 Compare::Attributes
             ),
-            GivesUp::Everything
+            Preserve::Everything
         );
     }
 
     #[test]
-    fn a_half_copied_sender_is_refused_by_everybody() {
+    fn incomplete_sender_is_always_refused() {
         let (mut sender, receiver) = pair();
         sender.current = Uuid::nil();
-        refuses(&sender, local(&receiver), true, "sender_incomplete");
-        refuses(&sender, Local::default(), true, "sender_incomplete");
+        assert_refuses(&sender, local(&receiver), true, "sender_incomplete");
+        assert_refuses(&sender, Local::default(), true, "sender_incomplete");
     }
 
-    /// Two disks and every short history of what can happen to them: "what changed" is answered only where both
-    /// sides' marks surely reach back to a point at which they were equal.
+    /// Applies random short histories to two disks. Comparing only the changes must be chosen only
+    /// if both activity logs reach back to a point at which the disks were equal.
     #[test]
-    fn never_trusts_marks_that_do_not_reach_back() {
-        /// A disk and, beside it, the truth: at which moment its marks begin, and when both were equal last.
+    fn partial_comparison_requires_logs_back_to_common_point() {
+        /// A disk's identity, and the time at which its activity log really begins.
         #[derive(Clone)]
         struct Disk {
             identity: Identity,
-            counts_since: u64,
+            log_begins_at: u64,
         }
         for seed in 0..20_000u64 {
             let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -968,60 +990,63 @@ mod tests {
             let mut disks = [
                 Disk {
                     identity: sender,
-                    counts_since: 0,
+                    log_begins_at: 0,
                 },
                 Disk {
                     identity: receiver,
-                    counts_since: 0,
+                    log_begins_at: 0,
                 },
             ];
             let mut equal_at = 0;
             let mut snapshot = disks.clone();
             let (mut taken_at, mut rolled_back) = (0, false);
             for now in 1..2 + below(12) {
-                let one = below(2) as usize;
+                let index = below(2) as usize;
                 match below(7) {
-                    0 | 1 => alone(&mut disks[one].identity),
-                    // Back in sync: the secondary notes it first, and the primary may die before it does.
+                    0 | 1 => continue_degraded(&mut disks[index].identity),
+                    // The pair reaches sync. The secondary records that first, and the primary may
+                    // crash before it does.
                     2 | 3 if !rolled_back => {
                         let session = disks[0].identity.session.max(disks[1].identity.session) + 1;
-                        disks[1 - one].identity.session = session;
+                        disks[1 - index].identity.session = session;
                         if below(10) == 0 {
                             continue;
                         }
-                        disks[one].identity.session = session;
-                        let sender = disks[one].identity.clone();
-                        let other = &mut disks[1 - one];
+                        disks[index].identity.session = session;
+                        let sender = disks[index].identity.clone();
+                        let other = &mut disks[1 - index];
                         other.identity.adopt(&sender);
                         other.identity.checkpoint = sender.checkpoint + 1;
-                        other.identity.now_in_sync(Side::Secondary, BOOT.into());
-                        other.counts_since = now;
+                        other.identity.record_in_sync(Side::Secondary, BOOT.into());
+                        other.log_begins_at = now;
                         equal_at = now;
                         if below(5) > 0 {
-                            disks[one].identity.checkpoint += 1;
-                            disks[one].identity.now_in_sync(Side::Primary, BOOT.into());
-                            disks[one].counts_since = now;
+                            disks[index].identity.checkpoint += 1;
+                            disks[index]
+                                .identity
+                                .record_in_sync(Side::Primary, BOOT.into());
+                            disks[index].log_begins_at = now;
                         }
                     }
                     4 => (snapshot, taken_at) = (disks.clone(), now),
-                    // A snapshot since which nothing was replicated is as good as the disk.
+                    // Restoring a snapshot matters only if something has been replicated since.
                     5 if !rolled_back && equal_at > taken_at => {
-                        disks[one] = snapshot[one].clone();
+                        disks[index] = snapshot[index].clone();
                         rolled_back = true;
                     }
-                    // A session that is cut off before its end: both know its number.
+                    // A session is interrupted after both nodes have recorded its number.
                     6 => {
-                        let sender = disks[one].identity.clone();
+                        let sender = disks[index].identity.clone();
                         let Admission::Accept { compare, .. } =
-                            ask(&sender, &local(&disks[1 - one].identity), true)
+                            admit(&sender, &local(&disks[1 - index].identity), true)
                         else {
                             continue;
                         };
                         let session = disks[0].identity.session.max(disks[1].identity.session) + 1;
-                        let other = &mut disks[1 - one].identity;
-                        other.follow(BOOT.into());
+                        let other = &mut disks[1 - index].identity;
+                        other.begin_receiving(BOOT.into());
                         if compare != Compare::Changed {
-                            other.counts_no_more();
+                            other.require_full_resync();
                         }
                         disks
                             .iter_mut()
@@ -1030,20 +1055,23 @@ mod tests {
                     _ => {}
                 }
             }
-            let verdict = ask(&disks[0].identity, &local(&disks[1].identity), true);
+            let admission = admit(&disks[0].identity, &local(&disks[1].identity), true);
             if let Admission::Accept {
                 compare: Compare::Changed,
                 ..
-            } = verdict
+            } = admission
             {
-                let reach = disks.iter().all(|disk| disk.counts_since <= equal_at);
-                assert!(reach && !rolled_back, "seed {seed}: {verdict:?}");
+                let logs_reach_back = disks.iter().all(|disk| disk.log_begins_at <= equal_at);
+                assert!(
+                    logs_reach_back && !rolled_back,
+                    "seed {seed}: {admission:?}"
+                );
             }
         }
     }
 
     #[test]
-    fn what_counts_as_data() {
+    fn has_data_ignores_system_directories() {
         assert!(!has_data([
             b".".as_slice(),
             b"..",

@@ -1,14 +1,16 @@
-//! What an engine is asked on its control socket, and what it answers: declared once, for engines, daemons and the command line.
+//! The requests and responses of an engine's control socket, shared by engines, daemons and the
+//! command line.
 //!
-//! A request is one variant of [`Request`]; its answer is the type that the variant names. Engines outlive the daemon and the command line
-//! that ask them, so changes only add, and what an older side does not say has its default. The lines are in `docs/formats.md`.
+//! Each variant of [`Request`] names its response type. An engine can outlive the daemon and the
+//! command line across an upgrade, so changes must only add fields, and omitted fields take their
+//! default values. `docs/formats.md` describes the encoding.
 
-use super::change::Change;
+use super::change::IdentityChange;
 use super::identity::Identity;
-use crate::kept::consistent::{Restored, Shown};
-use crate::kept::{Moving, NewestFile};
+use crate::conflict_copy::snapshot::{RollbackReport, SnapshotStatus};
+use crate::conflict_copy::{MoveStage, NewestFile};
 use crate::op::{PreserveFailure, Preserved};
-use crate::report::{Cause, Data, Failure, State, Told};
+use crate::report::{Cause, DataState, EngineNotice, Failure, State};
 use crate::transport::TransportStatus;
 use crate::verify::{Difference, Side};
 use schemars::JsonSchema;
@@ -18,73 +20,80 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use uuid::Uuid;
 
-/// Version of every answer.
+/// The schema version of all responses.
 pub const SCHEMA: u32 = 1;
 
-/// What is asked.
+/// A request to an engine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "verb", content = "args", rename_all = "kebab-case")]
 pub enum Request {
-    /// Everything, for people: [`Status`].
+    /// Returns the full [`Status`], for display.
     Status {},
-    /// What a daemon acts on, as soon as there is news after number `seen`, or after `wait_ms`: [`View`].
+    /// Long poll for the state that a daemon acts on. Returns an [`EngineView`] once its version
+    /// exceeds `seen`, or after `wait_ms`.
     Watch {
         #[serde(default)]
         seen: u64,
         #[serde(default)]
         wait_ms: u64,
     },
-    /// On disk when it is answered.
+    /// Changes the replica's identity. The change is durable when the response is sent.
     Record {
-        change: Change,
+        change: IdentityChange,
     },
-    /// The primary answers its application with errors from now on.
+    /// Makes the primary fail all further application requests.
     Fence {},
-    /// The secondary takes nothing any more.
-    Seal {},
-    /// The other node's engine listens: connect now.
-    Dial {},
-    /// Another replica of the module goes on from this generation without its secondary; this one lets its own go.
+    /// Makes the secondary stop accepting replication.
+    #[serde(rename = "seal")]
+    Quiesce {},
+    /// Makes the primary connect immediately, because the peer's engine is now listening.
+    #[serde(rename = "dial")]
+    ConnectNow {},
+    /// Disconnects the secondary, because another replica of the module continues degraded from
+    /// generation `from`.
     Degrade {
         from: Uuid,
     },
-    /// What has followed this generation: [`Renewed`].
+    /// Returns the generation that succeeded `from`, as a [`RenewResponse`].
     Renew {
         from: Uuid,
     },
-    /// Everything written so far is on stable storage: [`Synced`].
+    /// Flushes all writes so far to stable storage. Returns [`SyncResponse`].
     Sync {},
-    /// What a resync would look at: [`Estimate`](super::estimate::Estimate).
+    /// Returns an [`Estimate`](super::estimate::Estimate) of the work of a resync.
     Estimate {},
-    /// A new session; `full`: it compares everything.
+    /// Starts a new session. With `full`, its resync compares everything.
     Resync {
         #[serde(default)]
         full: bool,
     },
-    /// The trees that gave way: [`Kept`].
-    Kept {},
-    /// For good.
+    /// Lists the conflict copies. Returns [`ConflictCopies`].
+    #[serde(rename = "kept")]
+    ListConflictCopies {},
+    /// Permanently deletes a conflict copy.
     KeptRemove {
         id: String,
     },
-    /// Copies one out: [`Exported`].
+    /// Copies a conflict copy to the directory `to`. Returns [`ExportResponse`].
     KeptExport {
         id: String,
         to: PathBuf,
     },
-    /// The state from before a resync that was cut off: [`PutBack`].
+    /// Restores the pre-resync snapshot after an interrupted resync. Returns [`RestoreResponse`].
     KeptRestore {
         #[serde(default)]
         dry_run: bool,
     },
-    /// Allows the resync to proceed without an outstanding conflict copy: [`Waived`].
+    /// Allows the resync to proceed without an outstanding conflict copy. Returns
+    /// [`WaiveResponse`].
     KeptWaive {
         #[serde(default)]
         dry_run: bool,
     },
-    /// Both copies are compared from now on: [`VerifyStatus`], as the next two.
+    /// Starts comparing both replicas. Returns [`VerifyStatus`], which `VerifyPoll` then updates.
     Verify(VerifyRequest),
-    VerifyLook {},
+    #[serde(rename = "verify-look")]
+    VerifyPoll {},
     VerifyStop {},
     /// Lets a repair with [`VerifyRequest::wait_for_release`] overwrite the secondary.
     VerifyRelease {},
@@ -142,7 +151,7 @@ pub enum Preserve {
     Nothing,
 }
 
-/// Nothing but that it was done.
+/// An empty success response.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Confirmed {
@@ -151,49 +160,51 @@ pub struct Confirmed {
 
 pub(super) const DONE: Confirmed = Confirmed { schema: SCHEMA };
 
-/// An answer as it travels.
-pub(super) fn say(answer: impl Serialize) -> Result<Value, Failure> {
-    Ok(json!(answer))
+/// Encodes a response.
+pub(super) fn encode_response(response: impl Serialize) -> Result<Value, Failure> {
+    Ok(json!(response))
 }
 
-/// Everything that a cluster's daemon acts on.
+/// The engine state that the cluster daemon acts on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct View {
-    /// Number of this news.
+pub struct EngineView {
+    /// The version of this view, which increases with each change.
     pub version: u64,
-    /// Its process.
+    /// The engine's process ID.
     pub pid: u32,
-    /// Of the program that it runs.
+    /// The engine's program version.
     #[serde(default)]
     pub program_version: String,
     /// `primary` or `secondary`.
     pub role: String,
     pub state: State,
-    pub data: Data,
+    pub data: DataState,
     pub reason: String,
-    /// Stable.
+    /// The stable reason code.
     pub reason_code: String,
-    /// What is to be decided by it.
+    /// The machine-readable cause on which the daemon bases its decisions.
     #[serde(default)]
     pub cause: Option<Cause>,
-    /// Since when (RFC 3339).
+    /// When this state was entered (RFC 3339).
     #[serde(default)]
     pub since: String,
-    /// The directory is mounted (primary).
+    /// Whether the directory is mounted. This applies only to a primary.
     pub serving: bool,
-    /// Connected to the other engine.
+    /// Whether the engine is connected to its peer.
     pub session: bool,
     /// The transport of the replication stream; `None` while disconnected.
     #[serde(default)]
     pub transport: Option<TransportStatus>,
-    /// Both have everything.
+    /// Whether both replicas are in sync.
     pub in_sync: bool,
-    /// It was sealed or fenced: it serves nobody any more.
+    /// Whether the engine was quiesced or fenced, and so no longer serves requests.
     #[serde(default)]
-    pub over: bool,
-    /// All replies are held.
-    pub holding: Option<Holding>,
-    /// While more is written than the link or the secondary take, so that whoever writes waits.
+    #[serde(rename = "over")]
+    pub is_retired: bool,
+    /// Set while I/O is suspended.
+    #[serde(rename = "holding")]
+    pub suspension: Option<Suspension>,
+    /// The lag, while writers are being throttled because the link or the secondary cannot keep up.
     #[serde(default)]
     pub congestion: Option<Lag>,
     /// Differences that the last verify found and did not repair.
@@ -202,24 +213,26 @@ pub struct View {
     /// A verify or repair is running.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub verifying: bool,
-    /// Why the secondary declines the resync. Unlike `reason`, it does not change between attempts.
+    /// The reason why the secondary declines the resync. Unlike `reason`, it does not change
+    /// between attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_blocked: Option<String>,
-    /// What happened lately that is no state.
+    /// Recent notices that are not state changes.
     #[serde(default)]
-    pub told: Vec<Told>,
+    #[serde(rename = "told")]
+    pub notices: Vec<EngineNotice>,
     #[serde(default)]
     pub resync: Option<Resync>,
-    /// The newest trees that are kept in its replica.
+    /// The newest conflict copies of this replica.
     #[serde(default)]
-    pub kept: Vec<KeptTree>,
-    /// What the replica is; of several directories, the first.
+    pub kept: Vec<ConflictCopyInfo>,
+    /// The replica's identity. For a module with several directories, that of the first.
     #[serde(default, with = "crate::identity::flags::on_control_socket")]
     pub identity: Option<Identity>,
-    /// The same of all directories: made by who asks several engines.
+    /// The identities of all directories. The caller that queries several engines fills it in.
     #[serde(skip)]
     pub identities: Vec<Option<Identity>>,
-    /// How each directory is, where there are several; for people.
+    /// The state of each directory, for display, if there are several.
     #[serde(skip)]
     pub directories: Vec<Directory>,
 }
@@ -230,8 +243,9 @@ pub const RESYNC_BLOCKED: &str = "resync_blocked";
 /// The key in [`Status::counters`] that counts the sessions which the secondary ended with an error.
 pub const SECONDARY_FAILURES: &str = "secondary_failures";
 
-/// The codes by which a secondary of a former version, which says no cause, turns its primary away.
-const FORMER_REFUSALS: [&str; 8] = [
+/// The reason codes with which a secondary of an earlier version, which reports no cause, refuses
+/// its primary.
+const LEGACY_REFUSAL_CODES: [&str; 8] = [
     "replaced",
     "sender_replaced",
     "sender_incomplete",
@@ -242,42 +256,46 @@ const FORMER_REFUSALS: [&str; 8] = [
     "unrelated_data",
 ];
 
-impl View {
-    /// The application's side.
+impl EngineView {
+    /// Returns true if this engine is the primary.
     pub fn is_primary(&self) -> bool {
         self.role == "primary"
     }
 
-    /// Why the primary's engine does not go on: it ends as soon as nobody uses the directory. One that does not say why has
-    /// failed: whether another history has won is asked again before anything starts.
-    pub fn ending(&self) -> Option<Cause> {
-        let ends = self.is_primary() && self.state == State::Wait && self.reason_code == "failed";
-        ends.then(|| self.cause.unwrap_or_default())
+    /// Returns the cause if this is a primary that has given up and will exit once its directory is
+    /// no longer in use.
+    ///
+    /// A missing cause counts as a plain failure. Whether another history has won is checked again
+    /// before anything restarts.
+    pub fn exit_cause(&self) -> Option<Cause> {
+        let is_exiting =
+            self.is_primary() && self.state == State::Wait && self.reason_code == "failed";
+        is_exiting.then(|| self.cause.unwrap_or_default())
     }
 
-    /// The secondary turned its primary away.
-    pub fn follow_refused(&self) -> bool {
+    /// Returns true if this is a secondary that has refused its primary.
+    pub fn has_refused_primary(&self) -> bool {
         let refused = self.cause == Some(Cause::PrimaryRefused)
-            || self.cause.is_none() && FORMER_REFUSALS.contains(&self.reason_code.as_str());
+            || self.cause.is_none() && LEGACY_REFUSAL_CODES.contains(&self.reason_code.as_str());
         !self.is_primary() && self.state == State::Wait && refused
     }
 }
 
-/// Replies are held.
+/// Describes a suspension of I/O, during which replies to the application are withheld.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Holding {
-    /// Since so long.
+pub struct Suspension {
+    /// The duration so far, in seconds.
     pub seconds: f64,
     pub reason: String,
 }
 
-/// One of several directories of a module.
+/// The state of one of a module's directories.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Directory {
     pub name: String,
     pub state: State,
-    pub data: Data,
+    pub data: DataState,
     pub reason: String,
     pub reason_code: String,
     pub in_sync: bool,
@@ -285,31 +303,31 @@ pub struct Directory {
     pub resync: Option<Resync>,
 }
 
-/// What a resync is at.
+/// The phase of a resync.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum ResyncPhase {
-    /// Directories are compared.
+    /// Directory entries are being compared.
     Names,
-    /// Files are.
+    /// File contents are being compared.
     #[default]
     #[serde(other)]
     Content,
 }
 
-/// What was answered and has not reached the secondary.
+/// The replication lag: writes that were acknowledged early and have not reached the secondary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Lag {
-    /// On their way, when the engine was last asked.
+    /// The bytes in flight when the engine was last queried.
     pub bytes: u64,
-    /// For how long the first of them were.
+    /// The age of the oldest of these writes, in seconds.
     pub seconds: f64,
 }
 
-/// How far a resync is.
+/// The progress of a resync.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Resync {
@@ -324,28 +342,29 @@ pub struct Resync {
 }
 
 impl Resync {
-    /// Several that run at the same time, as one: the last ends it. None: none runs.
+    /// Combines concurrent resyncs into one that ends with the slowest. Returns `None` if none is
+    /// running.
     pub fn sum<'a>(all: impl IntoIterator<Item = &'a Option<Resync>>) -> Option<Resync> {
         all.into_iter()
             .flatten()
             .cloned()
-            .reduce(|one, other| Resync {
-                phase: one.phase.min(other.phase),
-                bytes_total: one.bytes_total + other.bytes_total,
-                bytes_done: one.bytes_done + other.bytes_done,
-                bytes_sent: one.bytes_sent + other.bytes_sent,
-                files_total: one.files_total + other.files_total,
-                files_done: one.files_done + other.files_done,
-                rate_bytes_per_second: one.rate_bytes_per_second + other.rate_bytes_per_second,
-                eta_seconds: one
+            .reduce(|item, other| Resync {
+                phase: item.phase.min(other.phase),
+                bytes_total: item.bytes_total + other.bytes_total,
+                bytes_done: item.bytes_done + other.bytes_done,
+                bytes_sent: item.bytes_sent + other.bytes_sent,
+                files_total: item.files_total + other.files_total,
+                files_done: item.files_done + other.files_done,
+                rate_bytes_per_second: item.rate_bytes_per_second + other.rate_bytes_per_second,
+                eta_seconds: item
                     .eta_seconds
                     .zip(other.eta_seconds)
-                    .map(|(one, other)| one.max(other)),
+                    .map(|(item, other)| item.max(other)),
             })
     }
 }
 
-/// To [`Request::Status`].
+/// The response to [`Request::Status`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
@@ -358,73 +377,74 @@ pub struct Status {
     /// The transport of the replication stream; `None` while disconnected.
     pub transport: Option<TransportStatus>,
     pub state: State,
-    pub data: Data,
+    pub data: DataState,
     pub reason: String,
     pub reason_code: String,
-    /// RFC 3339.
+    /// When this state was entered (RFC 3339).
     pub since: String,
     pub generation: Option<Uuid>,
-    /// Of the primary: when it acknowledges.
+    /// The `ack` mode of a primary.
     pub ack: Option<String>,
     pub resync: Option<Resync>,
-    /// Since the engine started.
+    /// The latest verify since the engine started.
     pub verify: Option<VerifyStatus>,
-    pub consistent: Option<Shown>,
+    pub consistent: Option<SnapshotStatus>,
     /// The data is outdated and only guaranteed to hold flushed writes.
     pub crash_consistent: bool,
-    pub kept: Vec<KeptTree>,
+    pub kept: Vec<ConflictCopyInfo>,
     pub counters: BTreeMap<String, u64>,
-    /// Of a module with several directories: which of them.
+    /// The directory's name, if the module has several directories.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory_name: Option<String>,
-    /// The same module's directories, each by itself.
+    /// The status of each directory, if the module has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub by_directory: Vec<Status>,
 }
 
-/// A tree of data that gave way, and where it is.
+/// A conflict copy: data that was preserved before being overwritten.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct KeptTree {
+pub struct ConflictCopyInfo {
     pub id: String,
-    /// RFC 3339.
+    /// The creation time (RFC 3339).
     pub time: String,
     pub reason: String,
     pub generation: Uuid,
     pub files: u64,
     pub directories: u64,
     pub bytes: u64,
-    /// Directories, as paths, of which names were added, moved or removed.
+    /// The paths of the directories in which entries were added, moved or removed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub renamed_in: Vec<String>,
-    /// The newest first. Not in the status of a cluster; at the console for admins only.
+    /// The most recently modified files, newest first. They are omitted from the cluster status,
+    /// and the console shows them only to administrators.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub newest_files: Vec<NewestFile>,
-    /// Everything that was there, not only what had changed.
+    /// Whether the copy holds the whole tree rather than only the changes.
     pub whole: bool,
-    /// It is still being moved there.
+    /// Set while data is still being moved into the copy.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub moving: Option<Moving>,
+    pub moving: Option<MoveStage>,
     pub path: PathBuf,
-    /// Of several directories: in which.
+    /// The directory that it belongs to, if the module has several.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
-    /// On which node: made by who asks several.
+    /// The node that holds it. The caller that queries several nodes fills it in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Of which module, likewise.
+    /// The module that it belongs to. The caller fills it in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub module: Option<String>,
 }
 
-/// To [`Request::Kept`].
+/// The response to [`Request::ListConflictCopies`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Kept {
+pub struct ConflictCopies {
     pub schema: u32,
-    pub kept: Vec<KeptTree>,
-    /// The state from before a resync that runs or was cut off.
-    pub consistent: Option<Shown>,
+    pub kept: Vec<ConflictCopyInfo>,
+    /// The pre-resync snapshot of a running or interrupted resync.
+    pub consistent: Option<SnapshotStatus>,
     /// The data is outdated and only guaranteed to hold flushed writes.
     pub crash_consistent: bool,
     /// A time at which this replica was in sync (RFC 3339); it may also have been in sync later.
@@ -454,30 +474,30 @@ pub struct DataAtRisk {
     pub newest_files: Vec<NewestFile>,
 }
 
-/// To [`Request::KeptExport`].
+/// The response to [`Request::KeptExport`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Exported {
+pub struct ExportResponse {
     pub schema: u32,
     pub exported: String,
     pub to: PathBuf,
-    /// Everything that was there, not only what had changed.
+    /// Whether the copy holds the whole tree rather than only the changes.
     pub whole: bool,
     pub files: u64,
     pub bytes: u64,
 }
 
-/// To [`Request::KeptRestore`].
+/// The response to [`Request::KeptRestore`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct PutBack {
+pub struct RestoreResponse {
     pub schema: u32,
     pub dry_run: bool,
-    /// None: it was only looked at.
-    pub put_back: Option<Restored>,
+    /// The result of the rollback, or `None` for a dry run.
+    pub put_back: Option<RollbackReport>,
 }
 
 /// The response to [`Request::KeptWaive`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Waived {
+pub struct WaiveResponse {
     pub schema: u32,
     /// True if a conflict copy was outstanding.
     pub waived: bool,
@@ -486,37 +506,37 @@ pub struct Waived {
     pub at_risk: Vec<DataAtRisk>,
 }
 
-/// To [`Request::Sync`].
+/// The response to [`Request::Sync`].
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Synced {
+pub struct SyncResponse {
     pub schema: u32,
-    /// On how many nodes.
+    /// The number of nodes on which the data was flushed.
     pub nodes: u8,
 }
 
-/// To [`Request::Renew`].
+/// The response to [`Request::Renew`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Renewed {
+pub struct RenewResponse {
     pub schema: u32,
-    /// None: it has begun none yet.
+    /// The new generation, or `None` if none has been started yet.
     pub generation: Option<Uuid>,
-    /// What lies between.
+    /// The generations between the requested one and `generation`.
     pub superseded: Vec<Uuid>,
-    /// Why it never will.
+    /// The reason why no new generation will be started.
     pub refused: Option<String>,
     pub cause: Option<Cause>,
 }
 
-/// To [`Request::Record`].
+/// The response to [`Request::Record`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Recorded {
+pub struct RecordResponse {
     pub schema: u32,
     #[serde(default, with = "crate::identity::flags::on_control_socket")]
     pub identity: Option<Identity>,
 }
 
-/// What a verify is at.
+/// The phase of a verify.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VerifyPhase {
@@ -534,14 +554,15 @@ pub enum VerifyPhase {
 }
 
 impl VerifyPhase {
-    pub fn runs(self) -> bool {
+    pub fn is_running(self) -> bool {
         !matches!(
             self,
             VerifyPhase::Done | VerifyPhase::Stopped | VerifyPhase::Failed
         )
     }
 
-    /// The worst of several directories' counts: who runs or failed before who is done.
+    /// Returns the priority for combining several directories. A running or failed verify outranks
+    /// a completed one.
     fn weight(self) -> u8 {
         match self {
             VerifyPhase::Comparing | VerifyPhase::Preserving | VerifyPhase::Repairing => 4,
@@ -554,14 +575,14 @@ impl VerifyPhase {
     }
 }
 
-/// How far a verify is, and what it has found.
+/// The progress and results of a verify.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VerifyStatus {
     pub schema: u32,
     pub phase: VerifyPhase,
     pub running: bool,
-    /// Why it failed.
+    /// The reason for a failure.
     pub reason: Option<String>,
     /// Set if it failed because a conflict copy could not be created.
     pub reason_code: Option<PreserveFailure>,
@@ -572,14 +593,14 @@ pub struct VerifyStatus {
     pub bytes_done: u64,
     pub rate_bytes_per_second: u64,
     pub eta_seconds: Option<f64>,
-    /// Objects that seemed to differ and were looked at again.
+    /// The number of objects that appeared to differ and were compared again.
     pub rechecked: u64,
     pub difference_count: u64,
-    /// After a repair.
+    /// The number of differences that remain after a repair.
     pub left_count: Option<u64>,
     pub conflict_copies: Vec<ConflictCopy>,
     pub seconds: f64,
-    /// The first ones; not in [`Status`].
+    /// The first differences found. They are omitted from [`Status`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub differences: Vec<DirectoryDifference>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -600,7 +621,7 @@ pub struct ConflictCopy {
     pub node: Option<String>,
 }
 
-/// A difference, and of several directories in which.
+/// A difference, with its directory if the module has several.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DirectoryDifference {
     #[serde(flatten)]
@@ -609,53 +630,54 @@ pub struct DirectoryDifference {
     pub directory: Option<String>,
 }
 
-/// To [`Request::VerifyStop`].
+/// The response to [`Request::VerifyStop`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VerifyStopped {
     pub schema: u32,
-    /// One ran.
+    /// Whether a verify was running.
     pub stopped: bool,
 }
 
-/// An answer that several engines of one module give as one. The slice is never empty; names are those of the directories.
-pub trait Together: Sized {
-    fn together(answers: Vec<(String, Self)>) -> Self;
+/// Merges the responses of a module's engines into one. The list is never empty and pairs each
+/// response with its directory name.
+pub trait MergeResponses: Sized {
+    fn merge(responses: Vec<(String, Self)>) -> Self;
 }
 
-/// The place of the worst; of equals the first.
-fn worst<T>(answers: &[(String, T)], weight: impl Fn(&T) -> u8) -> usize {
-    (0..answers.len())
+/// Returns the index of the response with the highest weight, preferring the first on a tie.
+fn index_of_worst<T>(responses: &[(String, T)], weight: impl Fn(&T) -> u8) -> usize {
+    (0..responses.len())
         .rev()
-        .max_by_key(|&place| weight(&answers[place].1))
+        .max_by_key(|&index| weight(&responses[index].1))
         .unwrap_or(0)
 }
 
-impl Together for Confirmed {
-    fn together(_: Vec<(String, Confirmed)>) -> Confirmed {
+impl MergeResponses for Confirmed {
+    fn merge(_: Vec<(String, Confirmed)>) -> Confirmed {
         Confirmed { schema: SCHEMA }
     }
 }
 
-impl Together for Waived {
-    fn together(answers: Vec<(String, Waived)>) -> Waived {
-        Waived {
+impl MergeResponses for WaiveResponse {
+    fn merge(responses: Vec<(String, WaiveResponse)>) -> WaiveResponse {
+        WaiveResponse {
             schema: SCHEMA,
-            waived: answers.iter().any(|(_, one)| one.waived),
-            at_risk: answers
+            waived: responses.iter().any(|(_, item)| item.waived),
+            at_risk: responses
                 .into_iter()
-                .flat_map(|(_, one)| one.at_risk)
+                .flat_map(|(_, item)| item.at_risk)
                 .collect(),
         }
     }
 }
 
-impl Together for Synced {
-    /// Flushed on both nodes when it is in all directories.
-    fn together(answers: Vec<(String, Synced)>) -> Synced {
-        Synced {
+impl MergeResponses for SyncResponse {
+    /// The module is flushed on both nodes only if every directory is.
+    fn merge(responses: Vec<(String, SyncResponse)>) -> SyncResponse {
+        SyncResponse {
             schema: SCHEMA,
-            nodes: answers
+            nodes: responses
                 .iter()
                 .map(|(_, synced)| synced.nodes)
                 .min()
@@ -664,58 +686,58 @@ impl Together for Synced {
     }
 }
 
-impl Together for VerifyStopped {
-    fn together(answers: Vec<(String, VerifyStopped)>) -> VerifyStopped {
+impl MergeResponses for VerifyStopped {
+    fn merge(responses: Vec<(String, VerifyStopped)>) -> VerifyStopped {
         VerifyStopped {
             schema: SCHEMA,
-            stopped: answers.iter().any(|(_, one)| one.stopped),
+            stopped: responses.iter().any(|(_, item)| item.stopped),
         }
     }
 }
 
-impl Together for Kept {
-    fn together(answers: Vec<(String, Kept)>) -> Kept {
-        let mut whole = Kept {
+impl MergeResponses for ConflictCopies {
+    fn merge(responses: Vec<(String, ConflictCopies)>) -> ConflictCopies {
+        let mut merged = ConflictCopies {
             schema: SCHEMA,
             // `None` sorts first, so one unknown time makes the result unknown.
-            last_sync: answers
+            last_sync: responses
                 .iter()
-                .map(|(_, one)| one.last_sync.clone())
+                .map(|(_, item)| item.last_sync.clone())
                 .min()
                 .flatten(),
-            ..Kept::default()
+            ..ConflictCopies::default()
         };
-        for (name, answer) in answers {
-            whole.consistent = whole.consistent.or(answer.consistent);
-            whole.pending.extend(answer.pending);
-            whole.crash_consistent |= answer.crash_consistent;
-            whole
+        for (name, response) in responses {
+            merged.consistent = merged.consistent.or(response.consistent);
+            merged.pending.extend(response.pending);
+            merged.crash_consistent |= response.crash_consistent;
+            merged
                 .kept
-                .extend(answer.kept.into_iter().map(|tree| KeptTree {
+                .extend(response.kept.into_iter().map(|tree| ConflictCopyInfo {
                     directory: Some(name.clone()),
                     ..tree
                 }));
         }
-        whole
+        merged
     }
 }
 
-impl Together for super::estimate::Estimate {
-    fn together(answers: Vec<(String, Self)>) -> Self {
-        let sum = |count: fn(&Self) -> u64| answers.iter().map(|(_, one)| count(one)).sum();
+impl MergeResponses for super::estimate::Estimate {
+    fn merge(responses: Vec<(String, Self)>) -> Self {
+        let sum = |count: fn(&Self) -> u64| responses.iter().map(|(_, item)| count(item)).sum();
         Self {
-            everything: answers.iter().any(|(_, one)| one.everything),
-            marks: sum(|one| one.marks),
-            directories: sum(|one| one.directories),
-            files: sum(|one| one.files),
-            attributes: sum(|one| one.attributes),
-            bytes_at_most: sum(|one| one.bytes_at_most),
-            more: answers.iter().any(|(_, one)| one.more),
-            by_directory: answers
+            everything: responses.iter().any(|(_, item)| item.everything),
+            marks: sum(|item| item.marks),
+            directories: sum(|item| item.directories),
+            files: sum(|item| item.files),
+            attributes: sum(|item| item.attributes),
+            bytes_at_most: sum(|item| item.bytes_at_most),
+            more: responses.iter().any(|(_, item)| item.more),
+            by_directory: responses
                 .iter()
-                .map(|(name, one)| Self {
+                .map(|(name, item)| Self {
                     directory_name: Some(name.clone()),
-                    ..one.clone()
+                    ..item.clone()
                 })
                 .collect(),
             directory_name: None,
@@ -723,57 +745,60 @@ impl Together for super::estimate::Estimate {
     }
 }
 
-impl Together for VerifyStatus {
-    /// It runs while one runs, and finds what any finds.
-    fn together(answers: Vec<(String, VerifyStatus)>) -> VerifyStatus {
-        let speaks = answers[worst(&answers, |one| one.phase.weight())].1.clone();
-        let sum = |count: fn(&VerifyStatus) -> u64| answers.iter().map(|(_, one)| count(one)).sum();
-        let left = answers.iter().filter_map(|(_, one)| one.left_count);
-        let found = |(name, one): &(String, VerifyStatus)| {
+impl MergeResponses for VerifyStatus {
+    /// The merged verify is running if any is, and reports the differences of all.
+    fn merge(responses: Vec<(String, VerifyStatus)>) -> VerifyStatus {
+        let representative = responses[index_of_worst(&responses, |item| item.phase.weight())]
+            .1
+            .clone();
+        let sum =
+            |count: fn(&VerifyStatus) -> u64| responses.iter().map(|(_, item)| count(item)).sum();
+        let remaining = responses.iter().filter_map(|(_, item)| item.left_count);
+        let found = |(name, item): &(String, VerifyStatus)| {
             let named = |found: &DirectoryDifference| DirectoryDifference {
                 directory: Some(name.clone()),
                 ..found.clone()
             };
-            one.differences.iter().map(named).collect::<Vec<_>>()
+            item.differences.iter().map(named).collect::<Vec<_>>()
         };
         VerifyStatus {
-            running: answers.iter().any(|(_, one)| one.running),
-            objects_total: sum(|one| one.objects_total),
-            objects_done: sum(|one| one.objects_done),
-            bytes_done: sum(|one| one.bytes_done),
-            rate_bytes_per_second: sum(|one| one.rate_bytes_per_second),
-            rechecked: sum(|one| one.rechecked),
-            difference_count: sum(|one| one.difference_count),
-            left_count: left.clone().next().map(|_| left.sum()),
-            eta_seconds: answers
+            running: responses.iter().any(|(_, item)| item.running),
+            objects_total: sum(|item| item.objects_total),
+            objects_done: sum(|item| item.objects_done),
+            bytes_done: sum(|item| item.bytes_done),
+            rate_bytes_per_second: sum(|item| item.rate_bytes_per_second),
+            rechecked: sum(|item| item.rechecked),
+            difference_count: sum(|item| item.difference_count),
+            left_count: remaining.clone().next().map(|_| remaining.sum()),
+            eta_seconds: responses
                 .iter()
-                .filter_map(|(_, one)| one.eta_seconds)
+                .filter_map(|(_, item)| item.eta_seconds)
                 .max_by(f64::total_cmp),
-            seconds: answers
+            seconds: responses
                 .iter()
-                .map(|(_, one)| one.seconds)
+                .map(|(_, item)| item.seconds)
                 .fold(0.0, f64::max),
-            differences: answers.iter().flat_map(found).collect(),
-            conflict_copies: answers
+            differences: responses.iter().flat_map(found).collect(),
+            conflict_copies: responses
                 .iter()
-                .flat_map(|(_, one)| one.conflict_copies.clone())
+                .flat_map(|(_, item)| item.conflict_copies.clone())
                 .collect(),
-            by_directory: answers
+            by_directory: responses
                 .iter()
-                .map(|(name, one)| VerifyStatus {
+                .map(|(name, item)| VerifyStatus {
                     directory_name: Some(name.clone()),
-                    ..one.clone()
+                    ..item.clone()
                 })
                 .collect(),
-            ..speaks
+            ..representative
         }
     }
 }
 
-impl Together for Status {
-    /// The worst state is the state, and figures add up.
-    fn together(answers: Vec<(String, Status)>) -> Status {
-        let speaks = answers[worst(&answers, |one| match one.state {
+impl MergeResponses for Status {
+    /// Reports the worst state and adds up the metrics.
+    fn merge(responses: Vec<(String, Status)>) -> Status {
+        let representative = responses[index_of_worst(&responses, |item| match item.state {
             State::Wait => 2,
             State::Alone => 1,
             State::Prim | State::Second => 0,
@@ -781,7 +806,7 @@ impl Together for Status {
         .1
         .clone();
         let mut counters = BTreeMap::new();
-        for (key, count) in answers.iter().flat_map(|(_, one)| &one.counters) {
+        for (key, count) in responses.iter().flat_map(|(_, item)| &item.counters) {
             let all: &mut u64 = counters.entry(key.clone()).or_default();
             *all = if key == "on_way_milliseconds" {
                 *count.max(all)
@@ -789,35 +814,35 @@ impl Together for Status {
                 *all + count
             };
         }
-        let begun: Vec<(String, VerifyStatus)> = answers
+        let verifies: Vec<(String, VerifyStatus)> = responses
             .iter()
-            .filter_map(|(name, one)| Some((name.clone(), one.verify.clone()?)))
+            .filter_map(|(name, item)| Some((name.clone(), item.verify.clone()?)))
             .collect();
-        let kept = answers
+        let kept = responses
             .iter()
-            .map(|(name, one)| {
+            .map(|(name, item)| {
                 (
                     name.clone(),
-                    Kept {
-                        kept: one.kept.clone(),
-                        ..Kept::default()
+                    ConflictCopies {
+                        kept: item.kept.clone(),
+                        ..ConflictCopies::default()
                     },
                 )
             })
             .collect();
         Status {
-            resync: Resync::sum(answers.iter().map(|(_, one)| &one.resync)),
-            verify: (!begun.is_empty()).then(|| VerifyStatus::together(begun)),
-            kept: Kept::together(kept).kept,
+            resync: Resync::sum(responses.iter().map(|(_, item)| &item.resync)),
+            verify: (!verifies.is_empty()).then(|| VerifyStatus::merge(verifies)),
+            kept: ConflictCopies::merge(kept).kept,
             counters,
-            by_directory: answers
+            by_directory: responses
                 .into_iter()
-                .map(|(name, one)| Status {
+                .map(|(name, item)| Status {
                     directory_name: Some(name),
-                    ..one
+                    ..item
                 })
                 .collect(),
-            ..speaks
+            ..representative
         }
     }
 }
@@ -826,21 +851,21 @@ impl Together for Status {
 mod tests {
     use super::*;
 
-    fn both<T: Together>(one: T, other: T) -> T {
-        T::together(vec![("data".into(), one), ("wal".into(), other)])
+    fn merge_two<T: MergeResponses>(item: T, other: T) -> T {
+        T::merge(vec![("data".into(), item), ("wal".into(), other)])
     }
 
     #[test]
-    fn a_sync_is_on_both_nodes_when_it_is_in_all_directories() {
-        let synced = |nodes| Synced {
+    fn merged_sync_reports_the_minimum_node_count() {
+        let synced = |nodes| SyncResponse {
             schema: SCHEMA,
             nodes,
         };
-        assert_eq!(both(synced(2), synced(1)), synced(1));
+        assert_eq!(merge_two(synced(2), synced(1)), synced(1));
     }
 
     #[test]
-    fn the_worst_state_is_the_state_and_figures_add_up() {
+    fn merged_status_has_worst_state_and_summed_counters() {
         let status = |state: State, reason: &str, sent: u64, resync: Option<Resync>| Status {
             state,
             reason: reason.into(),
@@ -852,60 +877,64 @@ mod tests {
             bytes_total: 5,
             ..Resync::default()
         });
-        let whole = both(
+        let merged = merge_two(
             status(State::Prim, "p", 3, None),
             status(State::Alone, "a", 4, resync.clone()),
         );
         assert_eq!(
             (
-                whole.state,
-                whole.reason.as_str(),
-                whole.counters["sequence"]
+                merged.state,
+                merged.reason.as_str(),
+                merged.counters["sequence"]
             ),
             (State::Alone, "a", 7)
         );
-        assert_eq!((whole.resync, whole.verify), (resync, None));
+        assert_eq!((merged.resync, merged.verify), (resync, None));
         assert_eq!(
             (
-                whole.by_directory[1].directory_name.as_deref(),
-                whole.by_directory[0].state
+                merged.by_directory[1].directory_name.as_deref(),
+                merged.by_directory[0].state
             ),
             (Some("wal"), State::Prim)
         );
     }
 
     #[test]
-    fn a_verify_runs_while_one_runs_and_finds_what_any_finds() {
-        let look = |phase: VerifyPhase, count: u64, left_count: Option<u64>| VerifyStatus {
-            phase,
-            running: phase.runs(),
-            difference_count: count,
-            left_count,
-            differences: (0..count)
-                .map(|number| DirectoryDifference {
-                    difference: Difference::new(&number.to_string(), crate::verify::How::Missing),
-                    directory: None,
-                })
-                .collect(),
-            ..VerifyStatus::default()
-        };
-        let whole = both(
-            look(VerifyPhase::Done, 2, None),
-            look(VerifyPhase::Comparing, 1, None),
+    fn merged_verify_combines_phases_and_differences() {
+        let verify_status =
+            |phase: VerifyPhase, count: u64, left_count: Option<u64>| VerifyStatus {
+                phase,
+                running: phase.is_running(),
+                difference_count: count,
+                left_count,
+                differences: (0..count)
+                    .map(|number| DirectoryDifference {
+                        difference: Difference::new(
+                            &number.to_string(),
+                            crate::verify::DifferenceKind::Missing,
+                        ),
+                        directory: None,
+                    })
+                    .collect(),
+                ..VerifyStatus::default()
+            };
+        let merged = merge_two(
+            verify_status(VerifyPhase::Done, 2, None),
+            verify_status(VerifyPhase::Comparing, 1, None),
         );
         assert_eq!(
             (
-                whole.running,
-                whole.phase,
-                whole.difference_count,
-                whole.left_count
+                merged.running,
+                merged.phase,
+                merged.difference_count,
+                merged.left_count
             ),
             (true, VerifyPhase::Comparing, 3, None)
         );
-        assert_eq!(whole.differences[2].directory.as_deref(), Some("wal"));
-        let ended = both(
-            look(VerifyPhase::Stopped, 0, None),
-            look(VerifyPhase::Done, 1, Some(0)),
+        assert_eq!(merged.differences[2].directory.as_deref(), Some("wal"));
+        let ended = merge_two(
+            verify_status(VerifyPhase::Stopped, 0, None),
+            verify_status(VerifyPhase::Done, 1, Some(0)),
         );
         assert_eq!(
             (ended.running, ended.phase, ended.left_count),
@@ -941,19 +970,19 @@ mod tests {
         assert_eq!(Resync::sum(&[None, None]), None);
     }
 
-    /// Engines of an earlier version live while the daemon is upgraded.
+    /// Engines of an earlier version keep running while the daemon is upgraded.
     #[test]
-    fn an_earlier_versions_words_are_understood() {
-        let said = r#"{"version":3,"pid":9,"role":"primary","state":"WAIT","data":"uptodate","reason_code":"x","reason":"y","serving":true,
+    fn view_of_an_earlier_version_is_decoded() {
+        let encoded = r#"{"version":3,"pid":9,"role":"primary","state":"WAIT","data":"uptodate","reason_code":"x","reason":"y","serving":true,
             "session":false,"in_sync":false,"holding":null,"identity":null,"resync":null}"#;
-        let view: View = serde_json::from_str(said).unwrap();
+        let view: EngineView = serde_json::from_str(encoded).unwrap();
         assert_eq!(
-            (view.state, view.cause, view.over, view.kept.len()),
+            (view.state, view.cause, view.is_retired, view.kept.len()),
             (State::Wait, None, false, 0)
         );
     }
 
-    fn view(role: &str, code: &str, more: (&str, Value)) -> View {
+    fn view(role: &str, code: &str, more: (&str, Value)) -> EngineView {
         let mut view = json!({
             "version": 3, "pid": 9, "role": role, "state": "WAIT", "data": "uptodate", "reason_code": code,
             "reason": "ending: cannot go on alone: refused the primary: nobody answered", "serving": true, "session": false,
@@ -964,31 +993,33 @@ mod tests {
     }
 
     #[test]
-    fn the_cause_counts_and_no_words() {
+    fn decisions_use_the_cause_not_the_reason_text() {
         assert_eq!(
-            view("primary", "failed", ("cause", json!("superseded"))).ending(),
+            view("primary", "failed", ("cause", json!("superseded"))).exit_cause(),
             Some(Cause::Superseded)
         );
         assert_eq!(
-            view("primary", "failed", ("cause", json!("of tomorrow"))).ending(),
+            view("primary", "failed", ("cause", json!("of tomorrow"))).exit_cause(),
             Some(Cause::Failed)
         );
         assert_eq!(
-            view("primary", "connecting", ("cause", Value::Null)).ending(),
+            view("primary", "connecting", ("cause", Value::Null)).exit_cause(),
             None
         );
-        assert!(view("secondary", "disk", ("cause", json!("primary_refused"))).follow_refused());
-        assert!(!view("secondary", "waiting", ("cause", Value::Null)).follow_refused());
+        assert!(
+            view("secondary", "disk", ("cause", json!("primary_refused"))).has_refused_primary()
+        );
+        assert!(!view("secondary", "waiting", ("cause", Value::Null)).has_refused_primary());
     }
 
-    /// It lives while the daemon is upgraded.
+    /// Such an engine keeps running while the daemon is upgraded.
     #[test]
-    fn an_engine_of_a_former_version_has_failed_and_nothing_worse() {
+    fn missing_cause_counts_as_plain_failure() {
         assert_eq!(
-            view("primary", "failed", ("other", Value::Null)).ending(),
+            view("primary", "failed", ("other", Value::Null)).exit_cause(),
             Some(Cause::Failed)
         );
-        assert!(view("secondary", "local_newer", ("other", Value::Null)).follow_refused());
-        assert!(!view("secondary", "primary_lost", ("other", Value::Null)).follow_refused());
+        assert!(view("secondary", "local_newer", ("other", Value::Null)).has_refused_primary());
+        assert!(!view("secondary", "primary_lost", ("other", Value::Null)).has_refused_primary());
     }
 }

@@ -1,71 +1,86 @@
-//! Changes of a replica's identity that the cluster asks for: on disk before the answer.
+//! Changes to a replica's identity that the cluster requests. Each is durable before the response
+//! is sent.
 
-use super::identity::{Identity, Right};
+use super::identity::{Identity, LeaseHolder};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Change {
-    /// The right to begin the next generation moves, in this session of this generation and in no other.
-    Right {
-        /// Where to.
-        right: Right,
-        /// Of the pair.
+pub enum IdentityChange {
+    /// Moves the failover lease. It applies only in the given session of the given generation.
+    #[serde(rename = "right")]
+    MoveLease {
+        /// The new holder.
+        #[serde(rename = "right")]
+        holder: LeaseHolder,
+        /// The generation that both nodes are in.
         generation: Uuid,
         session: u64,
     },
-    /// The peer goes on as `next`; this node is outdated. Ends the session. Only where the data is still what it was when that was decided:
-    /// a question that comes late is settled.
+    /// The peer continues in generation `next`, and this node becomes outdated. This closes the
+    /// session.
+    ///
+    /// It applies only if the local generation is still `from`, so that a delayed request cannot
+    /// outdate newer data.
     YieldTo {
-        /// The peer's.
+        /// The peer's new generation.
         next: Uuid,
-        /// Of this node's data, as the decision knew it.
+        /// The local generation on which the decision was based.
         from: Uuid,
     },
-    /// Another history has won. Ends the session.
+    /// Another history has won. This closes the session.
     Superseded,
-    /// This generation is asked for; one that is asked for already stays.
-    Intend(Uuid),
-    /// What was asked for is given up.
-    GiveUp,
-    /// These generations of the peer are past, at an operator's word: this history goes on.
-    Outlive(Vec<Uuid>),
-    /// The other node has a new disk; the one it had is refused from now on.
+    /// Records the intent to start this generation. An existing intent is kept.
+    #[serde(rename = "intend")]
+    RecordIntent(Uuid),
+    /// Abandons the pending intent.
+    #[serde(rename = "give_up")]
+    AbandonIntent,
+    /// Supersedes these generations of the peer, because an operator chose the local history.
+    #[serde(rename = "outlive")]
+    SupersedeGenerations(Vec<Uuid>),
+    /// The peer has a new disk. Its old disk is rejected from now on.
     ReplacePeer,
 }
 
-impl Change {
-    /// Whether it was meant for the data as it is.
-    pub fn fits(&self, identity: &Identity) -> bool {
+impl IdentityChange {
+    /// Returns true if the change still applies to `identity`.
+    pub fn applies_to(&self, identity: &Identity) -> bool {
         match self {
-            Change::Right {
+            IdentityChange::MoveLease {
                 generation,
                 session,
                 ..
             } => identity.current == *generation && identity.session == *session,
-            Change::YieldTo { from, .. } => identity.current == *from,
+            IdentityChange::YieldTo { from, .. } => identity.current == *from,
             _ => true,
         }
     }
 
-    /// Nothing of the present session may be applied afterwards.
+    /// Returns true if no further operation of the current session may be applied after this
+    /// change.
     pub fn ends_session(&self) -> bool {
-        matches!(self, Change::YieldTo { .. } | Change::Superseded)
+        matches!(
+            self,
+            IdentityChange::YieldTo { .. } | IdentityChange::Superseded
+        )
     }
 
-    /// What it does.
+    /// Applies the change to `identity` in memory.
     pub fn apply(&self, identity: &mut Identity) {
         match self {
-            Change::Right { right, .. } => identity.right = *right,
-            Change::YieldTo { next, .. } => identity.yield_to(*next),
-            Change::Superseded => identity.superseded(),
-            Change::Intend(next) => {
-                identity.intend(*next);
+            IdentityChange::MoveLease { holder, .. } => identity.lease_holder = *holder,
+            IdentityChange::YieldTo { next, .. } => identity.yield_to(*next),
+            IdentityChange::Superseded => identity.mark_superseded(),
+            IdentityChange::RecordIntent(next) => {
+                identity.record_intent(*next);
             }
-            Change::GiveUp => identity.give_up(),
-            Change::Outlive(generations) => identity.outlive(generations),
-            Change::ReplacePeer => identity.replace_peer(),
+            IdentityChange::AbandonIntent => identity.abandon_intent(),
+            IdentityChange::SupersedeGenerations(generations) => {
+                identity.supersede_generations(generations)
+            }
+            IdentityChange::ReplacePeer => identity.replace_peer(),
         }
     }
 }
@@ -73,54 +88,59 @@ impl Change {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::Data;
+    use crate::report::DataState;
 
     #[test]
-    fn a_right_of_another_session_does_not_fit() {
+    fn lease_change_of_another_session_does_not_apply() {
         let mut identity = Identity::create("n");
         identity.session = 7;
-        let right = |generation, session| Change::Right {
-            right: Right::Quorum,
+        let move_lease = |generation, session| IdentityChange::MoveLease {
+            holder: LeaseHolder::Quorum,
             generation,
             session,
         };
-        assert!(right(identity.current, 7).fits(&identity));
-        assert!(!right(identity.current, 6).fits(&identity));
-        assert!(!right(Uuid::new_v4(), 7).fits(&identity));
+        assert!(move_lease(identity.current, 7).applies_to(&identity));
+        assert!(!move_lease(identity.current, 6).applies_to(&identity));
+        assert!(!move_lease(Uuid::new_v4(), 7).applies_to(&identity));
     }
 
-    /// The daemon had stood still, and consented to what had begun meanwhile: the copy that was in sync with it became outdated.
+    /// Regression test: a paused daemon consented to a generation that had already started, and the
+    /// copy that was in sync with it became outdated.
     #[test]
-    fn who_has_moved_on_does_not_give_way_by_what_was_decided_before() {
+    fn stale_yield_does_not_apply_to_a_newer_generation() {
         let mut identity = Identity::create("n");
         let next = Uuid::new_v4();
-        let yields = Change::YieldTo {
+        let yields = IdentityChange::YieldTo {
             next,
             from: identity.current,
         };
-        assert!(yields.fits(&identity));
+        assert!(yields.applies_to(&identity));
         identity.current = next;
-        assert!(!yields.fits(&identity));
+        assert!(!yields.applies_to(&identity));
     }
 
     #[test]
-    fn an_intent_that_may_have_been_granted_stays_until_it_is_given_up() {
+    fn intent_is_kept_until_abandoned() {
         let (mut identity, first, second) = (Identity::create("n"), Uuid::new_v4(), Uuid::new_v4());
-        Change::Intend(first).apply(&mut identity);
-        Change::Intend(second).apply(&mut identity);
+        IdentityChange::RecordIntent(first).apply(&mut identity);
+        IdentityChange::RecordIntent(second).apply(&mut identity);
         assert_eq!(identity.intent, Some(first));
-        Change::YieldTo {
+        IdentityChange::YieldTo {
             next: second,
             from: identity.current,
         }
         .apply(&mut identity);
         assert_eq!(
-            (identity.intent, identity.tried.clone(), identity.yielded_to),
+            (
+                identity.intent,
+                identity.abandoned_intents.clone(),
+                identity.yielded_to
+            ),
             (None, vec![first], Some(second))
         );
         assert_eq!(
-            (identity.data(), identity.right),
-            (Data::Outdated, Right::Peer)
+            (identity.data(), identity.lease_holder),
+            (DataState::Outdated, LeaseHolder::Peer)
         );
     }
 }

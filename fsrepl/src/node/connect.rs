@@ -1,12 +1,12 @@
-//! How a primary reaches its secondary: two connections, each with its own handshake.
+//! Connects a primary to its secondary. A session has two connections, each with its own handshake.
 
 use super::faults;
 use super::identity::Identity;
 use super::options::MountOptions;
 use crate::activity_log::DirtySet;
 use crate::id::{ObjectId, Seq};
-use crate::limits::{CONNECT_TIMEOUT, JOURNAL_SLOTS_MAX};
-use crate::op::{self, Answer, Query, Question, Said, kind};
+use crate::limits::{ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT};
+use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::replica::primary::Primary;
 use crate::replica::{Hello, Refusal, Welcome};
 use crate::report::Failure;
@@ -19,118 +19,126 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 /// Both connections of a session.
-pub struct Connected {
+pub struct SessionConnections {
     /// The ordered connection.
     pub ordered: (Arc<Link>, Sealer, FrameReader<Receiver>),
     /// The bulk connection.
-    pub bulk: Bulk,
-    /// What the secondary said.
+    pub bulk: BulkClient,
+    /// The secondary's hello.
     pub welcome: Welcome,
-    /// Of the protocol that both speak.
+    /// The negotiated protocol version.
     pub version: u16,
 }
 
-/// Why there is no session.
+/// The reason why a session could not be established.
 #[derive(Debug)]
-pub enum Fault {
-    /// Nobody answers; try again.
+pub enum ConnectError {
+    /// The secondary could not be reached. The caller should retry.
     Unreachable(String),
-    /// Somebody answers and does not want us.
+    /// The remote side responded but refused the connection.
     Refused(Refusal),
-    /// This node cannot record what was agreed.
-    Own(Failure),
+    /// This node failed to record the session.
+    Local(Failure),
 }
 
-fn refusal(code: &str, reason: impl Into<String>, cure: &str) -> Fault {
-    Fault::Refused(Refusal {
+fn refusal(code: &str, reason: impl Into<String>, hint: &str) -> ConnectError {
+    ConnectError::Refused(Refusal {
         reason: reason.into(),
         code: code.into(),
-        cure: cure.into(),
+        hint: hint.into(),
     })
 }
 
-impl From<HandshakeError> for Fault {
-    fn from(error: HandshakeError) -> Fault {
-        let words = error.to_string();
+impl From<HandshakeError> for ConnectError {
+    fn from(error: HandshakeError) -> ConnectError {
+        let message = error.to_string();
         match error {
-            HandshakeError::Refused(text) => Fault::Refused(Refusal::from_text(&text)),
+            HandshakeError::Refused(text) => ConnectError::Refused(Refusal::from_text(&text)),
             HandshakeError::Version { .. } => refusal(
                 "version",
-                words,
+                message,
                 "run the same version of understudy on both nodes",
             ),
             HandshakeError::PeerInsecure => refusal(
                 "keys",
-                words,
-                "give both nodes the same --key FILE, or both --insecure",
+                message,
+                "use the same --key FILE on both nodes, or --insecure on both",
             ),
             HandshakeError::PeerKeyed => refusal(
                 "keys",
-                words,
-                "give both nodes the same --key FILE, or both --insecure",
+                message,
+                "use the same --key FILE on both nodes, or --insecure on both",
             ),
-            HandshakeError::DifferentKeys { .. } => {
-                refusal("keys", words, "copy the key file of one node to the other")
-            }
-            HandshakeError::Stranger => {
-                refusal("stranger", words, "check address and port of the receiver")
-            }
-            _ => Fault::Unreachable(words),
+            HandshakeError::DifferentKeys { .. } => refusal(
+                "keys",
+                message,
+                "copy the key file of one node to the other",
+            ),
+            HandshakeError::UnknownProtocol => refusal(
+                "stranger",
+                message,
+                "check the address and port of the receiver",
+            ),
+            _ => ConnectError::Unreachable(message),
         }
     }
 }
 
-/// What a primary says of its run.
+/// The facts about its current run that a primary sends in its hello.
 #[derive(Clone, Debug)]
-pub struct Opening {
-    /// Of this process.
+pub struct RunInfo {
+    /// The unique ID of this process.
     pub incarnation: Uuid,
-    /// Objects with higher ids may differ in everything.
-    pub floor: ObjectId,
-    /// Its machine went down while the pair was in sync.
+    /// The ID high-water mark. Objects with higher IDs may differ in every respect.
+    pub id_high_water: ObjectId,
+    /// Whether this node crashed while the pair was in sync.
     pub lost_power: bool,
     /// The activity log, coarsened to fit into the hello.
     pub dirty: DirtySet,
 }
 
-/// Connects once. `note` records the session on this node's disk; the secondary has done so when it answers.
+/// Makes one attempt to establish a session.
+///
+/// `record_session` must record the session number on the local disk. The secondary has already
+/// done so when it responds.
 pub fn connect(
     options: &MountOptions,
     identity: &Identity,
-    opening: Opening,
-    note: impl FnOnce(&Welcome) -> Result<(), Failure>,
-) -> Result<Connected, Fault> {
+    run_info: RunInfo,
+    record_session: impl FnOnce(&Welcome) -> Result<(), Failure>,
+) -> Result<SessionConnections, ConnectError> {
     let session = Uuid::new_v4();
     let hello = Hello::Ordered {
         session,
         sender: Box::new(identity.clone()),
-        incarnation: opening.incarnation,
-        floor: opening.floor,
-        lost_power: opening.lost_power,
+        incarnation: run_info.incarnation,
+        id_high_water: run_info.id_high_water,
+        lost_power: run_info.lost_power,
         exclude: options.exclude.clone(),
         timeout_ms: options.peer_timeout.as_millis() as u64,
-        dirty: opening.dirty.to_wire(),
+        dirty: run_info.dirty.to_wire(),
     };
-    let (stream, established) = open(options, Channel::Ordered, &hello)?;
-    let senseless = |why| {
+    let (stream, established) = open_channel(options, Channel::Ordered, &hello)?;
+    let invalid_hello = |err| {
         refusal(
             "protocol",
-            format!("what it says of itself makes no sense: {why}"),
+            format!("its hello is invalid: {err}"),
             "see the secondary's log",
         )
     };
-    let welcome = op::decode(&established.peer_hello).map_err(senseless)?;
-    // Before anything else can go wrong: a number that is on one disk only is taken for a disk that was put back.
-    note(&welcome).map_err(Fault::Own)?;
+    let welcome = op::decode(&established.peer_hello).map_err(invalid_hello)?;
+    // Record it before anything else can fail. A session number that is on only one disk makes the
+    // other look rolled back.
+    record_session(&welcome).map_err(ConnectError::Local)?;
     faults::point("session-noted");
     let version = established.version;
-    let ordered = take_over(options, stream, established, ReaderThread::Fixed)?;
-    let (stream, established) = open(options, Channel::Bulk, &Hello::Bulk { session })?;
+    let ordered = attach_transport(options, stream, established, ReaderThread::Fixed)?;
+    let (stream, established) = open_channel(options, Channel::Bulk, &Hello::Bulk { session })?;
     // Read by the resync, and later by each verify thread.
-    let (link, sealer, reader) = take_over(options, stream, established, ReaderThread::Any)?;
-    Ok(Connected {
+    let (link, sealer, reader) = attach_transport(options, stream, established, ReaderThread::Any)?;
+    Ok(SessionConnections {
         ordered,
-        bulk: Bulk {
+        bulk: BulkClient {
             link,
             sealer,
             reader,
@@ -141,12 +149,12 @@ pub fn connect(
     })
 }
 
-/// By the cluster's way, or straight to the address that was named.
-fn dial(options: &MountOptions) -> Result<TcpStream, Fault> {
+/// Opens a TCP connection through the cluster's dialer, or directly to the configured address.
+fn dial(options: &MountOptions) -> Result<TcpStream, ConnectError> {
     if let Some(clustered) = &options.clustered {
-        let unreachable = |why| {
-            Fault::Unreachable(format!(
-                "{} cannot be reached: {why}",
+        let unreachable = |err| {
+            ConnectError::Unreachable(format!(
+                "{} cannot be reached: {err}",
                 clustered.dial.peer()
             ))
         };
@@ -155,21 +163,22 @@ fn dial(options: &MountOptions) -> Result<TcpStream, Fault> {
     let to = options.to.ok_or_else(|| {
         refusal(
             "usage",
-            "no secondary is named",
-            "name it with --to IP:PORT",
+            "no secondary is configured",
+            "specify it with --to IP:PORT",
         )
     })?;
     TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)
-        .map_err(|why| Fault::Unreachable(format!("{to} cannot be reached: {why}")))
+        .map_err(|err| ConnectError::Unreachable(format!("{to} cannot be reached: {err}")))
 }
 
-fn open(
+fn open_channel(
     options: &MountOptions,
     channel: Channel,
     hello: &Hello,
-) -> Result<(TcpStream, Established), Fault> {
-    let unreachable =
-        |why: std::io::Error| Fault::Unreachable(format!("the secondary cannot be reached: {why}"));
+) -> Result<(TcpStream, Established), ConnectError> {
+    let unreachable = |err: std::io::Error| {
+        ConnectError::Unreachable(format!("the secondary cannot be reached: {err}"))
+    };
     let stream = dial(options)?;
     stream.set_nodelay(true).map_err(unreachable)?;
     let deadline = Instant::now() + faults::handshake_timeout();
@@ -183,103 +192,103 @@ fn open(
     Ok((stream, established))
 }
 
-type Taken = (Arc<Link>, Sealer, FrameReader<Receiver>);
+type FramedLink = (Arc<Link>, Sealer, FrameReader<Receiver>);
 
-fn take_over(
+fn attach_transport(
     options: &MountOptions,
     stream: TcpStream,
     established: Established,
     reader: ReaderThread,
-) -> Result<Taken, Fault> {
+) -> Result<FramedLink, ConnectError> {
     let (link, receiver) = transport::open(stream, options.transport, reader)
-        .map_err(|err| Fault::Unreachable(err.to_string()))?;
+        .map_err(|err| ConnectError::Unreachable(err.to_string()))?;
     let reader = FrameReader::new(receiver, established.opener);
     Ok((link, established.sealer, reader))
 }
 
-/// Questions to the secondary.
-pub struct Bulk {
+/// The primary's end of the bulk connection, which carries queries to the secondary.
+pub struct BulkClient {
     link: Arc<Link>,
     sealer: Sealer,
     reader: FrameReader<Receiver>,
     primary: Option<(Arc<Primary>, u32)>,
 }
 
-impl Bulk {
-    /// Questions end when this session does.
+impl BulkClient {
+    /// Ties the connection to a session, so that pending queries fail when that session ends.
     pub fn bind(&mut self, primary: Arc<Primary>, epoch: u32) {
         self.primary = Some((primary, epoch));
     }
 
-    /// The connection.
+    /// Returns the underlying link.
     pub fn link(&self) -> Arc<Link> {
         self.link.clone()
     }
 
-    fn alive(&self) -> bool {
+    fn is_session_alive(&self) -> bool {
         self.primary
             .as_ref()
-            .is_none_or(|(primary, epoch)| primary.attached() == Some(*epoch))
+            .is_none_or(|(primary, epoch)| primary.attached_epoch() == Some(*epoch))
     }
 
-    /// The session that it belongs to.
+    /// Returns the epoch of the session that the connection is tied to.
     pub fn epoch(&self) -> Option<u32> {
         self.primary.as_ref().map(|(_, epoch)| *epoch)
     }
 }
 
-impl Bulk {
-    /// All marks of the secondary.
-    pub fn marks(&mut self) -> Result<DirtySet, String> {
+impl BulkClient {
+    /// Fetches all dirty regions of the secondary.
+    pub fn fetch_dirty_regions(&mut self) -> Result<DirtySet, String> {
         let (mut keys, mut number) = (Vec::new(), 0);
         loop {
             number += 1;
             let query = Query {
                 number,
-                question: Question::Marks(keys.len() as u64),
+                request: QueryRequest::Marks(keys.len() as u64),
             };
             self.send(&query, 0)?;
-            match self.receive()?.said {
-                Said::Marks {
+            match self.receive()?.result {
+                QueryResult::Marks {
                     keys: part,
-                    birth_floor,
+                    id_high_water_mark: id_high_water,
                     more,
                 } => {
-                    let more = more && !part.is_empty() && keys.len() < JOURNAL_SLOTS_MAX;
+                    let more = more && !part.is_empty() && keys.len() < ACTIVITY_LOG_SLOTS_MAX;
                     keys.extend(part);
                     if !more {
-                        return Ok(DirtySet::from_wire(keys, birth_floor));
+                        return Ok(DirtySet::from_wire(keys, id_high_water));
                     }
                 }
-                _ => return Err("the answer is not to this question".into()),
+                _ => return Err("the response does not match the query".into()),
             }
         }
     }
 }
 
-impl Drop for Bulk {
+impl Drop for BulkClient {
     fn drop(&mut self) {
         self.link.shutdown();
     }
 }
 
-impl BulkChannel for Bulk {
+impl BulkChannel for BulkClient {
     fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
         let mut frame = Vec::new();
-        let header = &mut Header::new(kind::QUERY).order(0, after);
+        let header = &mut Header::new(kind::QUERY).with_sequence(0, after);
         self.sealer
             .seal(header, &op::encode(query), &[], &mut frame)
-            .map_err(|why| why.to_string())?;
-        self.link.send_all(&frame).map_err(|why| why.to_string())
+            .map_err(|err| err.to_string())?;
+        self.link.send_all(&frame).map_err(|err| err.to_string())
     }
 
-    fn receive(&mut self) -> Result<Answer, String> {
-        let words = |why: wire::WireError| why.to_string();
+    fn receive(&mut self) -> Result<QueryResponse, String> {
+        let to_text = |err: wire::WireError| err.to_string();
         loop {
-            if let Some(frame) = self.reader.next().map_err(words)? {
+            if let Some(frame) = self.reader.next().map_err(to_text)? {
                 if frame.header.kind != kind::ANSWER {
                     return Err(format!(
-                        "a frame of kind {} instead of an answer",
+                        "expected a response, but received a frame of kind {}",
                         frame.header.kind
                     ));
                 }
@@ -288,13 +297,13 @@ impl BulkChannel for Bulk {
             while !self
                 .link
                 .wait_readable(Duration::from_millis(100))
-                .map_err(|why| why.to_string())?
+                .map_err(|err| err.to_string())?
             {
-                if !self.alive() {
+                if !self.is_session_alive() {
                     return Err("the session ended".into());
                 }
             }
-            self.reader.fill().map_err(words)?;
+            self.reader.fill().map_err(to_text)?;
         }
     }
 }

@@ -5,9 +5,9 @@
 //! cleanly therefore flushes the tree and writes a [`FlushRecord`]. Without a matching record, data
 //! from an earlier boot is assumed to be crash-consistent.
 
+use crate::conflict_copy::snapshot::{self, Consistency, SnapshotState, SnapshotStatus, Stage};
 use crate::identity::{self, Identity, boot_id};
-use crate::kept::consistent::{self, Consistency, Shown, ShownState, Stage};
-use crate::report::Data;
+use crate::report::DataState;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, statat, unlinkat};
 use rustix::io::Errno;
@@ -31,7 +31,7 @@ pub(super) struct FlushRecord {
     schema: u32,
     generation: Uuid,
     session: u64,
-    /// Flushing does not bring back what an earlier crash has lost.
+    /// Flushing does not restore writes that an earlier crash has lost.
     consistency: Consistency,
 }
 
@@ -46,9 +46,9 @@ impl FlushRecord {
     }
 
     /// Reads the record. A missing, torn or unknown one is `None`.
-    pub fn load(hidden: &OwnedFd) -> Option<FlushRecord> {
+    pub fn load(meta_dir: &OwnedFd) -> Option<FlushRecord> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = File::from(openat(hidden, FILE, flags, Mode::empty()).ok()?);
+        let file = File::from(openat(meta_dir, FILE, flags, Mode::empty()).ok()?);
         let mut bytes = Vec::new();
         file.take(MAX_SIZE).read_to_end(&mut bytes).ok()?;
         let record: FlushRecord = serde_json::from_slice(&bytes).ok()?;
@@ -56,20 +56,20 @@ impl FlushRecord {
     }
 
     /// Writes the record durably. The caller must have flushed the tree.
-    pub fn store(&self, hidden: &OwnedFd) -> io::Result<()> {
+    pub fn store(&self, meta_dir: &OwnedFd) -> io::Result<()> {
         let flags =
             OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let mut file = File::from(openat(hidden, FILE, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut file = File::from(openat(meta_dir, FILE, flags, Mode::RUSR | Mode::WUSR)?);
         file.write_all(&serde_json::to_vec(self)?)?;
         file.sync_all()?;
-        Ok(fsync(hidden)?)
+        Ok(fsync(meta_dir)?)
     }
 
     /// Removes the record durably, if there is one.
-    pub fn remove(hidden: &OwnedFd) -> io::Result<()> {
-        match unlinkat(hidden, FILE, AtFlags::empty()) {
+    pub fn remove(meta_dir: &OwnedFd) -> io::Result<()> {
+        match unlinkat(meta_dir, FILE, AtFlags::empty()) {
             Err(Errno::NOENT) => Ok(()),
-            other => Ok(other.and_then(|()| fsync(hidden))?),
+            other => Ok(other.and_then(|()| fsync(meta_dir))?),
         }
     }
 
@@ -97,7 +97,8 @@ pub(super) enum SnapshotPlan {
 }
 
 /// Plans the snapshot of the replica `local` in the current boot, `boot`. `lost_power` is the
-/// result of [`Identity::lost_power`]. A crash affects the label, never whether a snapshot is taken.
+/// result of [`Identity::has_lost_cache`]. A crash affects the label, never whether a snapshot is
+/// taken.
 pub(super) fn plan_snapshot(
     local: Option<&Identity>,
     record: Option<&FlushRecord>,
@@ -107,7 +108,7 @@ pub(super) fn plan_snapshot(
     let Some(local) = local.filter(|local| !local.current.is_nil()) else {
         return SnapshotPlan::NoData;
     };
-    if local.data() == Data::Inconsistent {
+    if local.data() == DataState::Inconsistent {
         return SnapshotPlan::Continue;
     }
     let recorded = record.and_then(|record| record.consistency_of(local));
@@ -125,61 +126,61 @@ pub(super) fn plan_snapshot(
 }
 
 /// Records the clean stop of a secondary that has closed its session and flushed the tree.
-pub(super) fn record_secondary_stop(hidden: &OwnedFd, identity: &Identity) {
+pub(super) fn record_secondary_stop(meta_dir: &OwnedFd, identity: &Identity) {
     let boot = boot_id().unwrap_or_default();
-    let (record, lost_power) = (FlushRecord::load(hidden), identity.lost_power(&boot));
+    let (record, lost_power) = (FlushRecord::load(meta_dir), identity.has_lost_cache(&boot));
     if let SnapshotPlan::Create {
         consistency,
         is_flushed: false,
         ..
     } = plan_snapshot(Some(identity), record.as_ref(), &boot, lost_power)
     {
-        record_stop(hidden, identity, consistency);
+        record_stop(meta_dir, identity, consistency);
     }
 }
 
 /// Records the clean stop of a primary that has flushed the tree. The application has run on this
 /// data, so an earlier crash no longer matters.
-pub(super) fn record_primary_stop(hidden: &OwnedFd, identity: &Identity) {
-    record_stop(hidden, identity, Consistency::Full);
+pub(super) fn record_primary_stop(meta_dir: &OwnedFd, identity: &Identity) {
+    record_stop(meta_dir, identity, Consistency::Full);
 }
 
 /// A failure is only logged: without the record, the next snapshot gets the weaker label.
-fn record_stop(hidden: &OwnedFd, identity: &Identity, consistency: Consistency) {
-    if let Err(err) = FlushRecord::new(identity, consistency).store(hidden) {
+fn record_stop(meta_dir: &OwnedFd, identity: &Identity, consistency: Consistency) {
+    if let Err(err) = FlushRecord::new(identity, consistency).store(meta_dir) {
         tracing::warn!(%err, "failed to record a clean stop; after a reboot this copy counts as crash-consistent");
     }
 }
 
 /// Returns true if the data is outdated and recorded as crash-consistent, as it is after a rollback
 /// to a crash-consistent snapshot.
-pub(super) fn is_crash_consistent(hidden: &OwnedFd, identity: &Identity) -> bool {
-    identity.data() == Data::Outdated
-        && FlushRecord::load(hidden).and_then(|record| record.consistency_of(identity))
+pub(super) fn is_crash_consistent(meta_dir: &OwnedFd, identity: &Identity) -> bool {
+    identity.data() == DataState::Outdated
+        && FlushRecord::load(meta_dir).and_then(|record| record.consistency_of(identity))
             == Some(Consistency::Crash)
 }
 
 /// Describes the snapshot of an unfinished resync, or why there is none. Returns `None` if no
 /// resync is unfinished, and during the initial copy. `budget` is the configured one, if known.
 pub(super) fn snapshot_status(
-    hidden: &OwnedFd,
+    meta_dir: &OwnedFd,
     identity: &Identity,
     budget: Option<u64>,
-) -> Option<Shown> {
-    if identity.data() != Data::Inconsistent || identity.current.is_nil() {
+) -> Option<SnapshotStatus> {
+    if identity.data() != DataState::Inconsistent || identity.current.is_nil() {
         return None;
     }
     // A missing snapshot is derived rather than recorded, because the disk may be full.
-    let missing = |reason: String| Shown {
-        state: ShownState::GivenUp,
+    let missing = |reason: String| SnapshotStatus {
+        state: SnapshotState::GivenUp,
         reason: Some(reason),
         generation: identity.current,
-        since: session_start(hidden),
+        since: session_start(meta_dir),
         budget_bytes: 0,
         bytes: None,
         crash_consistent: false,
     };
-    let header = match consistent::look(hidden) {
+    let header = match snapshot::read_header(meta_dir) {
         Ok(Some(header)) if header.generation == identity.current => header,
         Ok(_) if budget == Some(0) => {
             let reason = "the keep budget is 0, or the module has several directories";
@@ -193,10 +194,10 @@ pub(super) fn snapshot_status(
     };
     let is_crash = header.consistency_in(&boot_id().unwrap_or_default()) == Consistency::Crash;
     let (state, reason) = match header.stage {
-        Stage::Prepared | Stage::Keeping => (ShownState::Kept, None),
-        Stage::GivenUp(reason) => (ShownState::GivenUp, Some(reason)),
+        Stage::Prepared | Stage::Recording => (SnapshotState::Kept, None),
+        Stage::Abandoned(reason) => (SnapshotState::GivenUp, Some(reason)),
     };
-    Some(Shown {
+    Some(SnapshotStatus {
         state,
         crash_consistent: is_crash && reason.is_none(),
         reason,
@@ -208,8 +209,8 @@ pub(super) fn snapshot_status(
 }
 
 /// Approximates the start of the last session by the time at which the identity was written.
-fn session_start(hidden: &OwnedFd) -> String {
-    let seconds = statat(hidden, identity::FILE, AtFlags::SYMLINK_NOFOLLOW)
+fn session_start(meta_dir: &OwnedFd) -> String {
+    let seconds = statat(meta_dir, identity::FILE, AtFlags::SYMLINK_NOFOLLOW)
         .ok()
         .and_then(|stat| u32::try_from(stat.st_mtime).ok())
         .unwrap_or(0);
@@ -222,12 +223,12 @@ mod tests {
 
     fn in_sync() -> Identity {
         let mut identity = Identity::create("n");
-        identity.now_in_sync(identity::Side::Primary, "first".into());
+        identity.record_in_sync(identity::Side::Primary, "first".into());
         identity
     }
 
     fn label(identity: &Identity, record: Option<&FlushRecord>, boot: &str) -> Consistency {
-        match plan_snapshot(Some(identity), record, boot, identity.lost_power(boot)) {
+        match plan_snapshot(Some(identity), record, boot, identity.has_lost_cache(boot)) {
             SnapshotPlan::Create { consistency, .. } => consistency,
             other => panic!("no snapshot: {other:?}"),
         }
@@ -250,20 +251,20 @@ mod tests {
     #[test]
     fn a_degraded_primary_is_crash_consistent_after_a_power_cut() {
         let mut identity = in_sync();
-        identity.begin(Uuid::new_v4(), &[], "first".into());
+        identity.begin_generation(Uuid::new_v4(), &[], "first".into());
         assert_eq!(label(&identity, None, "second"), Consistency::Crash);
     }
 
     #[test]
     fn the_label_survives_a_rollback() {
         let mut identity = in_sync();
-        identity.follow("second".into());
+        identity.begin_receiving("second".into());
         assert_eq!(
             plan_snapshot(Some(&identity), None, "third", false),
             SnapshotPlan::Continue
         );
         let record = FlushRecord::new(&identity, Consistency::Crash);
-        identity.put_back(Uuid::new_v4());
+        identity.record_rollback(Uuid::new_v4());
         assert_eq!(
             label(&identity, Some(&record), "second"),
             Consistency::Crash

@@ -1,10 +1,10 @@
-//! The control socket of a running engine: one JSON line asks, one JSON line answers.
+//! The control socket of a running engine. Each request and each response is one line of JSON.
 //!
-//! The form is in `docs/formats.md`. Whether an engine lives is decided by a lock on a file beside
-//! the socket, which the kernel drops when the engine dies: a socket without it is stale.
+//! `docs/formats.md` describes the format. A running engine holds a lock on a file next to the
+//! socket, which the kernel releases when the engine dies. A socket without that lock is stale.
 
 use super::api::SCHEMA;
-use crate::limits::{CONTROL_CLIENTS, CONTROL_IDLE, CONTROL_LINE};
+use crate::limits::{CONTROL_CLIENTS, CONTROL_IDLE_TIMEOUT, MAX_CONTROL_LINE};
 use crate::report::{Cause, Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
@@ -24,94 +24,95 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Answers a request. Called from any client's thread.
+/// Handles a request. It is called from each client's thread.
 type Handler = dyn Fn(Value) -> Result<Value, Failure> + Send + Sync;
 
-/// The files of one name in the run directory.
-struct Files {
+/// The files of one engine in the run directory.
+struct EngineFiles {
     socket: PathBuf,
     lock: PathBuf,
-    /// Holds the whole name.
+    /// The file that holds the full name, if it had to be truncated.
     name: PathBuf,
 }
 
-impl Files {
-    fn of(run: &Path, name: &str) -> Files {
+impl EngineFiles {
+    fn new(run: &Path, name: &str) -> EngineFiles {
         let stem = stem(name);
-        let file = |ending: &str| run.join(format!("{stem}.{ending}"));
-        Files {
+        let file = |extension: &str| run.join(format!("{stem}.{extension}"));
+        EngineFiles {
             socket: file("sock"),
             lock: file("lock"),
             name: file("name"),
         }
     }
 
-    /// The name cannot be read from those of the files.
-    fn is_cut(&self) -> bool {
+    /// Returns true if the engine's name cannot be recovered from the file names.
+    fn is_truncated(&self) -> bool {
         self.socket
             .file_stem()
             .and_then(|stem| stem.to_str())
-            .is_none_or(|stem| name(stem).is_none())
+            .is_none_or(|stem| decode_stem(stem).is_none())
     }
 }
 
-/// The listening side. Dropping it removes the socket and lets clients go.
-pub struct Control {
+/// The server side of a control socket. Dropping it removes the socket and disconnects the clients.
+pub struct ControlServer {
     shared: Arc<ControlShared>,
     listener: UnixListener,
     accepting: Option<JoinHandle<()>>,
-    files: Files,
+    files: EngineFiles,
     lock: File,
 }
 
 struct ControlShared {
     handler: Box<Handler>,
-    ending: AtomicBool,
+    stopping: AtomicBool,
     clients: Mutex<HashMap<u64, UnixStream>>,
 }
 
-impl Control {
-    /// Listens for the replica `name`. Refused when an engine of that name lives.
+impl ControlServer {
+    /// Starts listening for the replica `name`.
     ///
     /// # Errors
-    /// `Refused` while the name is taken; `Failed` when the socket cannot be made in `run`.
+    /// Returns `Refused` if an engine of that name is running, and `Failed` if the socket cannot be
+    /// created in `run`.
     pub fn start<R: DeserializeOwned>(
         run: &Path,
         name: &str,
         handler: impl Fn(R) -> Result<Value, Failure> + Send + Sync + 'static,
-    ) -> Result<Control, Failure> {
+    ) -> Result<ControlServer, Failure> {
         let handler = Box::new(move |request| handler(parse(request)?));
         let failed = |error: io::Error| {
-            let what = format!(
+            let operation = format!(
                 "cannot open the control socket of `{name}` in {}",
                 run.display()
             );
             Failure::new(
                 FailureKind::Failed,
-                what,
+                operation,
                 error.to_string(),
-                "make it writable, or name another with --run",
+                "make the directory writable, or specify another with --run",
             )
         };
         fs::create_dir_all(run).map_err(failed)?;
-        let files = Files::of(run, name);
+        let files = EngineFiles::new(run, name);
         let lock = take_lock(&files.lock).map_err(failed)?.ok_or_else(|| {
-            let why = "an engine of that name runs on this node";
+            let reason = "an engine of that name is already running on this node";
             Failure::new(
                 FailureKind::Refused,
                 format!("cannot start `{name}`"),
-                why,
+                reason,
                 "stop it, or give this one another --name",
             )
         })?;
         let listener = listen(run, &files, name).map_err(failed)?;
         let shared = Arc::new(ControlShared {
             handler,
-            ending: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
             clients: Mutex::new(HashMap::new()),
         });
         let accepting = spawn_acceptor(&listener, Arc::clone(&shared)).map_err(failed)?;
-        Ok(Control {
+        Ok(ControlServer {
             shared,
             listener,
             accepting: Some(accepting),
@@ -121,27 +122,28 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlServer {
     fn drop(&mut self) {
-        self.shared.ending.store(true, Ordering::Release);
-        // Wakes the accepting thread; the other outcomes mean that it ended by itself.
+        self.shared.stopping.store(true, Ordering::Release);
+        // Wake the accept thread. An error means that it has already exited.
         let _ = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both);
         if let Some(thread) = self.accepting.take() {
             let _ = thread.join();
         }
-        // Requests that are being answered still get their answer; nothing new is read.
+        // Requests in progress still get their responses, but no new ones are read.
         for client in self.shared.clients.lock().values() {
             let _ = client.shutdown(Shutdown::Read);
         }
         let _ = fs::remove_file(&self.files.socket);
         let _ = fs::remove_file(&self.files.name);
-        // The lock file stays: removing it would let two engines lock two files of one name. Let go by word: a child between its
-        // fork and its program still has the descriptor.
+        // The lock file stays, because removing it would let two engines lock different files of
+        // the same name. Unlock explicitly, because a child between fork and exec still has the
+        // descriptor.
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }
 
-/// The lock of a living engine; `None` when another has it.
+/// Takes the engine's lock. Returns `None` if another engine holds it.
 fn take_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options()
         .create(true)
@@ -156,27 +158,29 @@ fn take_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// A path to `socket` short enough for the kernel, through the descriptor of its directory.
-pub(super) fn short(directory: &File, socket: &Path) -> PathBuf {
+/// Returns a path to `socket` through its directory's descriptor, which fits the kernel's length
+/// limit.
+pub(super) fn short_socket_path(directory: &File, socket: &Path) -> PathBuf {
     let name = socket.file_name().unwrap_or_default();
     Path::new("/proc/self/fd")
         .join(directory.as_raw_fd().to_string())
         .join(name)
 }
 
-fn listen(run: &Path, files: &Files, name: &str) -> io::Result<UnixListener> {
+fn listen(run: &Path, files: &EngineFiles, name: &str) -> io::Result<UnixListener> {
     match fs::remove_file(&files.socket) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    // Only a name that was cut has to be looked up, and only by who lists all: without room for it the engine runs all the same.
-    if files.is_cut()
-        && let Err(why) = fs::write(&files.name, name)
+    // The file is needed only to list engines with truncated names, so the engine still starts if
+    // the disk is full.
+    if files.is_truncated()
+        && let Err(err) = fs::write(&files.name, name)
     {
-        tracing::warn!(name, %why, file = %files.name.display(), "the engine's name could not be written: it is missing in lists");
+        tracing::warn!(name, %err, file = %files.name.display(), "failed to write the engine's name file; the engine will be missing from lists");
     }
     let directory = File::open(run)?;
-    let listener = UnixListener::bind(short(&directory, &files.socket))?;
+    let listener = UnixListener::bind(short_socket_path(&directory, &files.socket))?;
     fs::set_permissions(&files.socket, fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }
@@ -191,11 +195,11 @@ fn spawn_acceptor(
         .spawn(move || {
             for id in 0.. {
                 match listener.accept() {
-                    _ if shared.ending.load(Ordering::Acquire) => return,
+                    _ if shared.stopping.load(Ordering::Acquire) => return,
                     Ok((client, _)) => admit(&shared, id, client),
-                    // Out of descriptors or memory: the next client may fare better, later.
+                    // Descriptors or memory may be exhausted. Retry after a delay.
                     Err(error) => {
-                        tracing::warn!(%error, "a control client could not be accepted");
+                        tracing::warn!(%error, "failed to accept a control client");
                         std::thread::sleep(Duration::from_millis(100));
                     }
                 }
@@ -205,16 +209,21 @@ fn spawn_acceptor(
 
 fn admit(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
     let timeouts = client
-        .set_read_timeout(Some(CONTROL_IDLE))
-        .and_then(|()| client.set_write_timeout(Some(CONTROL_IDLE)));
+        .set_read_timeout(Some(CONTROL_IDLE_TIMEOUT))
+        .and_then(|()| client.set_write_timeout(Some(CONTROL_IDLE_TIMEOUT)));
     let (Ok(()), Ok(handle)) = (timeouts, client.try_clone()) else {
         return;
     };
     {
         let mut clients = shared.clients.lock();
         if clients.len() >= CONTROL_CLIENTS {
-            let why = format!("{CONTROL_CLIENTS} clients are connected");
-            let busy = Failure::new(FailureKind::Refused, "cannot answer", why, "try again");
+            let reason = format!("{CONTROL_CLIENTS} clients are already connected");
+            let busy = Failure::new(
+                FailureKind::Refused,
+                "cannot handle the request",
+                reason,
+                "try again",
+            );
             let _ = send(&client, &response(Err(busy)));
             return;
         }
@@ -224,11 +233,11 @@ fn admit(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
     let spawned = std::thread::Builder::new()
         .name("control-client".to_owned())
         .spawn(move || {
-            let _leave = Leave {
+            let _guard = ClientGuard {
                 shared: &serving,
                 id,
             };
-            // A client that went away or broke the form is just let go.
+            // A client that disconnects or violates the format is simply dropped.
             let _ = serve(&serving, &client);
         });
     if spawned.is_err() {
@@ -236,13 +245,13 @@ fn admit(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
     }
 }
 
-/// Gives the client's place back, also when a handler panics.
-struct Leave<'a> {
+/// Releases the client's slot on drop, even if a handler panics.
+struct ClientGuard<'a> {
     shared: &'a ControlShared,
     id: u64,
 }
 
-impl Drop for Leave<'_> {
+impl Drop for ClientGuard<'_> {
     fn drop(&mut self) {
         self.shared.clients.lock().remove(&self.id);
     }
@@ -251,25 +260,25 @@ impl Drop for Leave<'_> {
 fn serve(shared: &ControlShared, client: &UnixStream) -> io::Result<()> {
     let mut reader = BufReader::new(client);
     while let Some(line) = read_line(&mut reader)? {
-        let answer = response(answer(shared, &line));
-        send(client, &answer)?;
+        let reply = response(handle_line(shared, &line));
+        send(client, &reply)?;
     }
     Ok(())
 }
 
-fn nonsense(why: impl ToString) -> Failure {
+fn invalid_request(reason: impl ToString) -> Failure {
     Failure::new(
         FailureKind::Usage,
-        "cannot answer a control request",
-        why.to_string(),
+        "invalid control request",
+        reason.to_string(),
         "use the command line of the same version",
     )
 }
 
-fn answer(shared: &ControlShared, line: &[u8]) -> Result<Value, Failure> {
-    let request: Value = serde_json::from_slice(line).map_err(nonsense)?;
+fn handle_line(shared: &ControlShared, line: &[u8]) -> Result<Value, Failure> {
+    let request: Value = serde_json::from_slice(line).map_err(invalid_request)?;
     if request["schema"] != SCHEMA {
-        return Err(nonsense(format!(
+        return Err(invalid_request(format!(
             "its schema is {}, not {SCHEMA}",
             request["schema"]
         )));
@@ -277,10 +286,10 @@ fn answer(shared: &ControlShared, line: &[u8]) -> Result<Value, Failure> {
     (shared.handler)(request)
 }
 
-/// A request as whoever is asked knows it. One without arguments may leave them out.
+/// Decodes a request. `args` may be omitted if the request has no arguments.
 ///
 /// # Errors
-/// The verb is unknown, or its arguments do not fit.
+/// Fails if the verb is unknown or its arguments are invalid.
 pub fn parse<R: DeserializeOwned>(mut request: Value) -> Result<R, Failure> {
     let mut level = &mut request;
     while level["verb"].is_string() {
@@ -289,14 +298,14 @@ pub fn parse<R: DeserializeOwned>(mut request: Value) -> Result<R, Failure> {
             *level = json!({});
         }
     }
-    serde_json::from_value(request).map_err(nonsense)
+    serde_json::from_value(request).map_err(invalid_request)
 }
 
 fn response(outcome: Result<Value, Failure>) -> Value {
     match outcome {
         Ok(result) => json!({ "schema": SCHEMA, "ok": true, "result": result }),
         Err(failure) => json!({ "schema": SCHEMA, "ok": false, "error": {
-            "exit": failure.kind.exit_code(), "what": failure.what, "why": failure.why, "cure": failure.cure,
+            "exit": failure.kind.exit_code(), "what": failure.operation, "why": failure.reason, "cure": failure.hint,
         }}),
     }
 }
@@ -307,112 +316,123 @@ fn send(mut client: &UnixStream, value: &Value) -> io::Result<()> {
     client.write_all(&line)
 }
 
-/// One line of at most [`CONTROL_LINE`] bytes; `None` at the end.
+/// Reads one line of at most [`MAX_CONTROL_LINE`] bytes. Returns `None` at the end of the stream.
 fn read_line(reader: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     reader
         .by_ref()
-        .take(CONTROL_LINE as u64)
+        .take(MAX_CONTROL_LINE as u64)
         .read_until(b'\n', &mut line)?;
     match line.last() {
         None => Ok(None),
         Some(b'\n') => Ok(Some(line)),
         Some(_) => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "a line too long or cut off",
+            "the line is too long or truncated",
         )),
     }
 }
 
-/// Asks `name` and waits at most `timeout` for the answer.
+/// Sends a request to the engine `name` and waits at most `timeout` for the response.
 ///
 /// # Errors
-/// Nobody listens, or answers in time or understandably; else the failure that was answered, with its kind.
+/// Fails if the engine is not running, times out or sends an invalid response. A failure that the
+/// engine reports is returned with its kind.
 pub fn call<A: DeserializeOwned>(
     run: &Path,
     name: &str,
     request: &impl Serialize,
     timeout: Duration,
 ) -> Result<A, Failure> {
-    let asked = ask(run, name, request, Instant::now() + timeout)
+    let reply = round_trip(run, name, request, Instant::now() + timeout)
         .map_err(|error| call_failure(run, name, timeout, &error))?;
-    if asked["ok"] == true {
-        return understand(name, asked["result"].clone());
+    if reply["ok"] == true {
+        return decode_response(name, reply["result"].clone());
     }
-    let error = &asked["error"];
+    let error = &reply["error"];
     let text = |key: &str| error[key].as_str().unwrap_or_default().to_owned();
     Err(Failure::new(
-        kind(&error["exit"]),
+        failure_kind(&error["exit"]),
         text("what"),
         text("why"),
         text("cure"),
     ))
 }
 
-/// What `name` has answered.
+/// Decodes a response from `name`.
 ///
 /// # Errors
-/// It has another shape than `A`, as from another version.
-pub fn understand<A: DeserializeOwned>(name: &str, answer: Value) -> Result<A, Failure> {
-    serde_json::from_value(answer).map_err(|why| {
-        let cure =
-            "it runs another version: use its command line, or start it anew when that suits";
+/// Fails if the response does not match `A`, for example because it comes from another version.
+pub fn decode_response<A: DeserializeOwned>(
+    name: &str,
+    response_value: Value,
+) -> Result<A, Failure> {
+    serde_json::from_value(response_value).map_err(|err| {
+        let hint =
+            "it runs another version; use that version's command line, or restart it when convenient";
         Failure::new(
             FailureKind::Failed,
-            format!("cannot understand what `{name}` answers"),
-            why.to_string(),
-            cure,
+            format!("cannot decode the response of `{name}`"),
+            err.to_string(),
+            hint,
         )
     })
 }
 
-fn ask(run: &Path, name: &str, request: &impl Serialize, until: Instant) -> io::Result<Value> {
-    let client = connect(run, &Files::of(run, name))?;
-    client.set_write_timeout(Some(remaining(until)?))?;
+fn round_trip(
+    run: &Path,
+    name: &str,
+    request: &impl Serialize,
+    deadline: Instant,
+) -> io::Result<Value> {
+    let client = connect(run, &EngineFiles::new(run, name))?;
+    client.set_write_timeout(Some(remaining(deadline)?))?;
     let mut request = json!(request);
     request["schema"] = SCHEMA.into();
     match send(&client, &request) {
-        // A busy engine answers that and closes before it was asked: the answer is still there.
+        // A busy engine responds and closes before reading the request. That response can still be
+        // read.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),
         _ => {}
     }
-    let mut reader = BufReader::new(Deadline {
+    let mut reader = BufReader::new(DeadlineReader {
         client: &client,
-        until,
+        deadline,
     });
     let line = read_line(&mut reader)?.ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok(serde_json::from_slice(&line)?)
 }
 
-/// Reads until a moment, however slowly the bytes come.
-struct Deadline<'a> {
+/// A reader with an absolute deadline, which a slow sender cannot extend.
+struct DeadlineReader<'a> {
     client: &'a UnixStream,
-    until: Instant,
+    deadline: Instant,
 }
 
-impl Read for Deadline<'_> {
+impl Read for DeadlineReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.client.set_read_timeout(Some(remaining(self.until)?))?;
+        self.client
+            .set_read_timeout(Some(remaining(self.deadline)?))?;
         self.client.read(buffer)
     }
 }
 
-fn remaining(until: Instant) -> io::Result<Duration> {
-    let left = until.saturating_duration_since(Instant::now());
-    if left.is_zero() {
+fn remaining(deadline: Instant) -> io::Result<Duration> {
+    let time_left = deadline.saturating_duration_since(Instant::now());
+    if time_left.is_zero() {
         Err(io::ErrorKind::TimedOut.into())
     } else {
-        Ok(left)
+        Ok(time_left)
     }
 }
 
-/// Connects without waiting: with a full queue the kernel says so at once.
-fn connect(run: &Path, files: &Files) -> io::Result<UnixStream> {
+/// Connects without blocking, so that a full listen queue is reported immediately.
+fn connect(run: &Path, files: &EngineFiles) -> io::Result<UnixStream> {
     use rustix::net::{
         AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with,
     };
     let directory = File::open(run)?;
-    let address = SocketAddrUnix::new(short(&directory, &files.socket))?;
+    let address = SocketAddrUnix::new(short_socket_path(&directory, &files.socket))?;
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     connect(socket.as_fd(), &address)?;
@@ -421,7 +441,7 @@ fn connect(run: &Path, files: &Files) -> io::Result<UnixStream> {
     Ok(client)
 }
 
-fn kind(exit: &Value) -> FailureKind {
+fn failure_kind(exit: &Value) -> FailureKind {
     use FailureKind::{Differs, Failed, Refused, TimedOut, Unreachable, Usage};
     let kinds = [Failed, Usage, Refused, TimedOut, Differs, Unreachable];
     kinds
@@ -435,42 +455,50 @@ fn call_failure(run: &Path, name: &str, timeout: Duration, error: &io::Error) ->
         ConnectionRefused, ConnectionReset, NotFound, PermissionDenied, TimedOut, UnexpectedEof,
         WouldBlock,
     };
-    let what = format!("cannot reach the engine `{name}`");
+    let operation = format!("cannot reach the engine `{name}`");
     let start = format!(
-        "start `understudy mount` or `understudy receive` with that name, or name its --run (now {})",
+        "start `understudy mount` or `understudy receive` with that name, or specify its --run (currently {})",
         run.display()
     );
     let failure = match error.kind() {
-        NotFound | ConnectionRefused => {
-            Failure::new(FailureKind::Unreachable, what, "none runs here", start)
-        }
+        NotFound | ConnectionRefused => Failure::new(
+            FailureKind::Unreachable,
+            operation,
+            "it is not running",
+            start,
+        ),
         PermissionDenied => Failure::new(
             FailureKind::Refused,
-            what,
-            "this user may not ask it",
-            "do it as root: `sudo understudy ...`",
+            operation,
+            "permission denied",
+            "run the command as root: `sudo understudy ...`",
         ),
         UnexpectedEof | ConnectionReset | io::ErrorKind::BrokenPipe => Failure::new(
             FailureKind::Unreachable,
-            what,
-            "it ended while it was asked",
+            operation,
+            "it exited during the request",
             start,
         ),
         TimedOut | WouldBlock => {
-            let why = format!("no answer within {} s", timeout.as_secs_f64());
+            let reason = format!("timed out after {} s", timeout.as_secs_f64());
             Failure::new(
                 FailureKind::TimedOut,
-                what,
-                why,
-                "try again, or look whether the process is stopped",
+                operation,
+                reason,
+                "try again, or check whether the process is stopped",
             )
         }
-        _ => Failure::new(FailureKind::Unreachable, what, error.to_string(), start),
+        _ => Failure::new(
+            FailureKind::Unreachable,
+            operation,
+            error.to_string(),
+            start,
+        ),
     };
-    failure.because(Cause::NotReached)
+    failure.with_cause(Cause::Unreachable)
 }
 
-/// Names of the engines that live, sorted.
+/// Returns the sorted names of the running engines.
 pub fn list(run: &Path) -> Vec<String> {
     let Ok(entries) = fs::read_dir(run) else {
         return Vec::new();
@@ -479,43 +507,50 @@ pub fn list(run: &Path) -> Vec<String> {
         .flatten()
         .map(|entry| entry.path())
         .filter(|path| path.extension().is_some_and(|end| end == "sock"));
-    let mut names: Vec<String> = sockets.filter_map(|socket| living(run, &socket)).collect();
+    let mut names: Vec<String> = sockets
+        .filter_map(|socket| running_engine_name(run, &socket))
+        .collect();
     names.sort();
     names
 }
 
-fn living(run: &Path, socket: &Path) -> Option<String> {
+fn running_engine_name(run: &Path, socket: &Path) -> Option<String> {
     let stem = socket.file_stem()?.to_str()?;
-    let name = name(stem).or_else(|| fs::read_to_string(run.join(format!("{stem}.name"))).ok())?;
-    match connect(run, &Files::of(run, &name)) {
+    let name =
+        decode_stem(stem).or_else(|| fs::read_to_string(run.join(format!("{stem}.name"))).ok())?;
+    match connect(run, &EngineFiles::new(run, &name)) {
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => None,
         _ => Some(name),
     }
 }
 
-// From the name of a replica to the name of its control socket, and back.
+// Conversion between replica names and control socket file names.
 //
-// Names default to directories, so they hold slashes and can be long; a socket's path is bounded
-// to 108 bytes by the kernel. Names are written with `%XX`, so that two names never meet; long
-// ones are cut and told apart by a digest, and the whole name stands in a file beside the socket.
+// A name defaults to the directory's path, so it can contain slashes and be long, but the kernel
+// limits a socket path to 108 bytes. Names are percent-encoded so that they cannot collide. Long
+// names are truncated and get a digest, and the full name is stored in a file next to the socket.
 
-/// Longest encoded name that is used as it is.
-const WHOLE: usize = 60;
-/// What a longer one keeps of its beginning.
-const KEPT: usize = 36;
+/// The maximum length of an encoded name that is used without truncation.
+const MAX_STEM_LEN: usize = 60;
+/// The length of the prefix that a truncated name keeps.
+const TRUNCATED_PREFIX_LEN: usize = 36;
 
-/// Name of the files of replica `name`, without their ending.
+/// Returns the file name, without extension, of the files of replica `name`.
 pub fn stem(name: &str) -> String {
     let encoded = encode(name);
-    if encoded.len() <= WHOLE {
+    if encoded.len() <= MAX_STEM_LEN {
         return encoded;
     }
     let digest = blake3::hash(name.as_bytes()).to_hex();
-    format!("{}~{}", &encoded[..KEPT], &digest.as_str()[..16])
+    format!(
+        "{}~{}",
+        &encoded[..TRUNCATED_PREFIX_LEN],
+        &digest.as_str()[..16]
+    )
 }
 
-/// The name behind a stem; `None` when it was cut or is none of ours.
-pub fn name(stem: &str) -> Option<String> {
+/// Decodes a file stem. Returns `None` if it was truncated or is not a valid encoding.
+pub fn decode_stem(stem: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(stem.len());
     let mut rest = stem.as_bytes();
     while let Some((&byte, tail)) = rest.split_first() {
@@ -556,12 +591,12 @@ mod tests {
     use super::*;
     use std::sync::mpsc;
 
-    const LONG: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     fn echo(request: Value) -> Result<Value, Failure> {
         match request["verb"].as_str() {
             Some("refuse") => Err(Failure::new(FailureKind::Refused, "a", "b", "c")),
-            None => Err(nonsense("it names no verb")),
+            None => Err(invalid_request("the verb is missing")),
             Some(_) => Ok(request),
         }
     }
@@ -571,14 +606,14 @@ mod tests {
     }
 
     #[test]
-    fn asks_and_answers_and_carries_failures() {
+    fn responses_and_failures_round_trip() {
         let temp = tempfile::tempdir().unwrap();
-        let control = Control::start(temp.path(), "/a b", echo).unwrap();
+        let control = ControlServer::start(temp.path(), "/a b", echo).unwrap();
         assert_eq!(
-            call(temp.path(), "/a b", "status", LONG).unwrap(),
+            call(temp.path(), "/a b", "status", TIMEOUT).unwrap(),
             json!({ "schema": 1, "verb": "status", "args": {} })
         );
-        let failure = call(temp.path(), "/a b", "refuse", LONG).unwrap_err();
+        let failure = call(temp.path(), "/a b", "refuse", TIMEOUT).unwrap_err();
         assert_eq!(
             (failure.kind, failure.to_string().as_str()),
             (FailureKind::Refused, "a: b; c")
@@ -587,32 +622,32 @@ mod tests {
         drop(control);
         assert!(list(temp.path()).is_empty());
         assert_eq!(
-            call(temp.path(), "/a b", "s", LONG).unwrap_err().kind,
+            call(temp.path(), "/a b", "s", TIMEOUT).unwrap_err().kind,
             FailureKind::Unreachable
         );
     }
 
     #[test]
-    fn a_name_is_taken_once_and_free_afterwards() {
+    fn name_is_exclusive_until_released() {
         let temp = tempfile::tempdir().unwrap();
-        let first = Control::start(temp.path(), "n", echo).unwrap();
-        let refused = Control::start(temp.path(), "n", echo).err().unwrap();
+        let first = ControlServer::start(temp.path(), "n", echo).unwrap();
+        let refused = ControlServer::start(temp.path(), "n", echo).err().unwrap();
         assert_eq!(refused.kind, FailureKind::Refused);
-        let _other = Control::start(temp.path(), "m", echo).unwrap();
+        let _other = ControlServer::start(temp.path(), "m", echo).unwrap();
         assert_eq!(list(temp.path()), ["m", "n"]);
         drop(first);
-        Control::start(temp.path(), "n", echo).unwrap();
+        ControlServer::start(temp.path(), "n", echo).unwrap();
     }
 
     #[test]
-    fn a_socket_left_behind_is_unreachable_and_replaced() {
+    fn stale_socket_is_unreachable_and_replaced() {
         let temp = tempfile::tempdir().unwrap();
         drop(UnixListener::bind(temp.path().join("n.sock")).unwrap());
         assert!(list(temp.path()).is_empty());
-        let failure = call(temp.path(), "n", "s", LONG).unwrap_err();
+        let failure = call(temp.path(), "n", "s", TIMEOUT).unwrap_err();
         assert_eq!(failure.kind, FailureKind::Unreachable);
-        let _control = Control::start(temp.path(), "n", echo).unwrap();
-        call(temp.path(), "n", "s", LONG).unwrap();
+        let _control = ControlServer::start(temp.path(), "n", echo).unwrap();
+        call(temp.path(), "n", "s", TIMEOUT).unwrap();
     }
 
     #[test]
@@ -620,17 +655,17 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let run = temp.path().join("r".repeat(150));
         let name = format!("/{}", "n".repeat(300));
-        let _control = Control::start(&run, &name, echo).unwrap();
-        call(&run, &name, "s", LONG).unwrap();
+        let _control = ControlServer::start(&run, &name, echo).unwrap();
+        call(&run, &name, "s", TIMEOUT).unwrap();
         assert_eq!(list(&run), [name]);
     }
 
     #[test]
-    fn a_silent_engine_is_a_time_out() {
+    fn unresponsive_engine_times_out() {
         let temp = tempfile::tempdir().unwrap();
         let (go, wait) = mpsc::channel::<()>();
         let wait = Mutex::new(wait);
-        let _control = Control::start(temp.path(), "n", move |_: Value| {
+        let _control = ControlServer::start(temp.path(), "n", move |_: Value| {
             let _ = wait.lock().recv();
             Ok(Value::Null)
         })
@@ -641,36 +676,37 @@ mod tests {
     }
 
     #[test]
-    fn too_many_clients_and_too_long_lines_are_turned_away() {
+    fn excess_clients_and_oversized_lines_are_rejected() {
         let temp = tempfile::tempdir().unwrap();
-        let _control = Control::start(temp.path(), "n", echo).unwrap();
-        let files = Files::of(temp.path(), "n");
-        let ask = |client: &UnixStream| {
+        let _control = ControlServer::start(temp.path(), "n", echo).unwrap();
+        let files = EngineFiles::new(temp.path(), "n");
+        let request = |client: &UnixStream| {
             send(client, &json!({ "schema": 1, "verb": "s" })).unwrap();
             read_line(&mut BufReader::new(client)).unwrap().unwrap()
         };
         let mut clients: Vec<UnixStream> = (0..CONTROL_CLIENTS)
             .map(|_| connect(temp.path(), &files).unwrap())
             .collect();
-        clients.iter().for_each(|client| drop(ask(client)));
+        clients.iter().for_each(|client| drop(request(client)));
         assert_eq!(
-            call(temp.path(), "n", "s", LONG).unwrap_err().kind,
+            call(temp.path(), "n", "s", TIMEOUT).unwrap_err().kind,
             FailureKind::Refused
         );
 
         let mut greedy = clients.pop().unwrap();
-        greedy.set_read_timeout(Some(LONG)).unwrap();
-        let _ = greedy.write_all(&vec![b'x'; CONTROL_LINE + 1]);
+        greedy.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let _ = greedy.write_all(&vec![b'x'; MAX_CONTROL_LINE + 1]);
         let mut rest = Vec::new();
-        // Closed with unread bytes is a reset, without is an end: gone in both cases.
+        // Closing with unread bytes causes a reset, and otherwise an end of file. Both mean
+        // disconnected.
         assert!(matches!(greedy.read_to_end(&mut rest), Ok(0)) || rest.is_empty());
     }
 
     #[test]
-    fn nonsense_is_answered_with_a_reason() {
+    fn invalid_requests_get_a_usage_error() {
         let temp = tempfile::tempdir().unwrap();
-        let _control = Control::start(temp.path(), "n", echo).unwrap();
-        let mut client = connect(temp.path(), &Files::of(temp.path(), "n")).unwrap();
+        let _control = ControlServer::start(temp.path(), "n", echo).unwrap();
+        let mut client = connect(temp.path(), &EngineFiles::new(temp.path(), "n")).unwrap();
         for line in [
             "nonsense\n",
             "{}\n",
@@ -693,18 +729,18 @@ mod tests {
     }
 
     #[test]
-    fn names_come_back() {
+    fn names_round_trip_through_stems() {
         for original in ["a", "/var/lib/a b", "~x", "%41", "\u{e9}\n"] {
-            assert_eq!(name(&stem(original)).as_deref(), Some(original));
+            assert_eq!(decode_stem(&stem(original)).as_deref(), Some(original));
         }
-        assert_eq!(name("a%4"), None);
+        assert_eq!(decode_stem("a%4"), None);
     }
 
     #[test]
-    fn long_names_are_cut_and_differ() {
+    fn long_names_are_truncated_and_stay_distinct() {
         let one = stem(&format!("/{}1", "d".repeat(300)));
         let two = stem(&format!("/{}2", "d".repeat(300)));
-        assert!(one.len() <= WHOLE && one != two);
-        assert_eq!(name(&one), None);
+        assert!(one.len() <= MAX_STEM_LEN && one != two);
+        assert_eq!(decode_stem(&one), None);
     }
 }

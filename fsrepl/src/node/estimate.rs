@@ -1,4 +1,4 @@
-//! What a resync would have to look at, answered from the dirty set at once, without looking at the tree.
+//! Estimates the work of a resync from the dirty set, without walking the tree.
 
 use crate::activity_log::{Aspect, DirtySet, Level};
 use crate::id::ObjectId;
@@ -7,41 +7,41 @@ use crate::objects::{Kind, Objects};
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
 
-/// The size of a resync, from above.
+/// An upper bound on the work of a resync.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Estimate {
-    /// Change tracking does not suffice: all names and all content are compared.
+    /// Whether change tracking is insufficient, so that all names and content are compared.
     pub everything: bool,
-    /// Marks in the dirty set.
+    /// The number of dirty regions.
     pub marks: u64,
-    /// Directories whose names are compared.
+    /// The number of directories whose entries are compared.
     pub directories: u64,
-    /// Files whose content is compared, in part or as a whole.
+    /// The number of files whose content is compared, in part or in full.
     pub files: u64,
-    /// Objects of which the attributes alone are sent.
+    /// The number of objects for which only attributes are sent.
     pub attributes: u64,
-    /// Bytes of content that are compared at most.
+    /// The maximum number of content bytes that are compared.
     pub bytes_at_most: u64,
-    /// More objects are marked than were counted ([`ESTIMATE_OBJECTS`]).
+    /// Whether more objects are dirty than were counted ([`ESTIMATE_OBJECTS`]).
     pub more: bool,
-    /// Of a module with several directories: which of them.
+    /// The directory's name, if the module has several directories.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory_name: Option<String>,
-    /// The same module's directories, each by itself.
+    /// The estimate for each directory, if the module has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub by_directory: Vec<Estimate>,
 }
 
 #[derive(Default)]
-struct MarkedParts {
+struct DirtyParts {
     entries: bool,
-    whole: bool,
+    fully_dirty: bool,
     extents: u64,
     attributes: bool,
 }
 
-/// Counts what `dirty` names.
+/// Computes the estimate for `dirty`.
 pub fn estimate(objects: &Objects, dirty: &DirtySet) -> Estimate {
     let mut estimate = Estimate {
         marks: dirty.len() as u64,
@@ -51,7 +51,7 @@ pub fn estimate(objects: &Objects, dirty: &DirtySet) -> Estimate {
         estimate.everything = true;
         return estimate;
     }
-    let mut touched: FxHashMap<u64, MarkedParts> = FxHashMap::default();
+    let mut touched: FxHashMap<u64, DirtyParts> = FxHashMap::default();
     let mut spans = FxHashSet::default();
     for key in dirty.keys() {
         let (first, last) = key.objects();
@@ -59,48 +59,49 @@ pub fn estimate(objects: &Objects, dirty: &DirtySet) -> Estimate {
             spans.insert((first, last, key.aspect()));
             continue;
         }
-        note(
+        record_aspect(
             touched.entry(first.0).or_default(),
             key.aspect(),
             key.level() == Level::Extent,
             key.bytes().1,
         );
     }
-    let young = (ObjectId(dirty.birth_floor.0 + 1), ObjectId(u64::MAX));
+    let new_ids = (ObjectId(dirty.id_high_water.0 + 1), ObjectId(u64::MAX));
     spans.extend([
-        (young.0, young.1, Aspect::Content),
-        (young.0, young.1, Aspect::Entries),
+        (new_ids.0, new_ids.1, Aspect::Content),
+        (new_ids.0, new_ids.1, Aspect::Entries),
     ]);
     for (first, last, aspect) in spans {
-        for (id, _) in objects.table.known_in(first, last) {
-            note(touched.entry(id.0).or_default(), aspect, false, 0);
+        for (id, _) in objects.table.objects_in_range(first, last) {
+            record_aspect(touched.entry(id.0).or_default(), aspect, false, 0);
         }
     }
     estimate.more = touched.len() > ESTIMATE_OBJECTS;
     for (id, touched) in touched.into_iter().take(ESTIMATE_OBJECTS) {
-        add(&mut estimate, objects, ObjectId(id), &touched);
+        add_object(&mut estimate, objects, ObjectId(id), &touched);
     }
     estimate
 }
 
-fn note(touched: &mut MarkedParts, aspect: Aspect, extent: bool, bytes: u64) {
+fn record_aspect(touched: &mut DirtyParts, aspect: Aspect, extent: bool, bytes: u64) {
     match aspect {
         Aspect::Content if extent => touched.extents += bytes,
-        Aspect::Content => touched.whole = true,
+        Aspect::Content => touched.fully_dirty = true,
         Aspect::Entries => touched.entries = true,
         Aspect::Attrs => touched.attributes = true,
     }
 }
 
-/// What is gone needs nothing: its name went with a directory that is counted.
-fn add(estimate: &mut Estimate, objects: &Objects, id: ObjectId, touched: &MarkedParts) {
-    let Some(kind) = objects.table.look(id, |entry| entry.kind) else {
+/// Adds one object to the estimate. A deleted object costs nothing, because its parent directory is
+/// counted.
+fn add_object(estimate: &mut Estimate, objects: &Objects, id: ObjectId, touched: &DirtyParts) {
+    let Some(kind) = objects.table.with_entry(id, |entry| entry.kind) else {
         return;
     };
     if kind == Kind::Directory {
         estimate.directories += u64::from(touched.entries);
         estimate.attributes += u64::from(!touched.entries && touched.attributes);
-    } else if touched.whole || touched.extents > 0 {
+    } else if touched.fully_dirty || touched.extents > 0 {
         let Ok(stat) = objects.stat(id) else { return };
         let size = if kind == Kind::File {
             stat.st_size as u64
@@ -108,7 +109,7 @@ fn add(estimate: &mut Estimate, objects: &Objects, id: ObjectId, touched: &Marke
             0
         };
         estimate.files += 1;
-        estimate.bytes_at_most += if touched.whole {
+        estimate.bytes_at_most += if touched.fully_dirty {
             size
         } else {
             size.min(touched.extents)
@@ -121,11 +122,11 @@ fn add(estimate: &mut Estimate, objects: &Objects, id: ObjectId, touched: &Marke
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::activity_log::MarkKey;
+    use crate::activity_log::RegionKey;
     use rustix::fs::{AtFlags, Mode, OFlags, statat};
 
     #[test]
-    fn counts_what_is_marked_and_what_was_born_since() {
+    fn counts_dirty_objects_and_those_above_high_water() {
         testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let root = rustix::fs::open(
@@ -154,14 +155,14 @@ mod tests {
             );
         }
         let keys = [
-            MarkKey::extent(ids[0], 0),
-            MarkKey::object(Aspect::Content, ids[1]),
-            MarkKey::object(Aspect::Attrs, ids[2]),
-            MarkKey::object(Aspect::Entries, ObjectId::ROOT),
-            MarkKey::object(Aspect::Content, ObjectId(ids[0].0 + 1_000_000)),
+            RegionKey::extent(ids[0], 0),
+            RegionKey::object(Aspect::Content, ids[1]),
+            RegionKey::object(Aspect::Attrs, ids[2]),
+            RegionKey::object(Aspect::Entries, ObjectId::ROOT),
+            RegionKey::object(Aspect::Content, ObjectId(ids[0].0 + 1_000_000)),
         ];
         let found = estimate(&objects, &DirtySet::new(keys, ids[2]));
-        let wanted = Estimate {
+        let expected = Estimate {
             marks: 5,
             directories: 1,
             files: 3,
@@ -169,7 +170,7 @@ mod tests {
             bytes_at_most: (4 << 20) + 5000 + 77,
             ..Estimate::default()
         };
-        assert_eq!(found, wanted);
+        assert_eq!(found, expected);
         assert!(estimate(&objects, &DirtySet::everything()).everything);
     }
 }

@@ -11,11 +11,11 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 
 const FILE: &str = "excluded";
-const NEXT: &str = "excluded.new";
+const TEMP_FILE: &str = "excluded.new";
 const OPEN: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 
-fn load(hidden: &OwnedFd) -> io::Result<Vec<String>> {
-    let file = match openat(hidden, FILE, OPEN, Mode::empty()) {
+fn load(meta_dir: &OwnedFd) -> io::Result<Vec<String>> {
+    let file = match openat(meta_dir, FILE, OPEN, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(Vec::new()),
         other => File::from(other?),
     };
@@ -30,26 +30,26 @@ fn load(hidden: &OwnedFd) -> io::Result<Vec<String>> {
 }
 
 /// Returns the recorded patterns that `patterns` does not contain.
-pub(super) fn removed(hidden: &OwnedFd, patterns: &[String]) -> io::Result<Vec<String>> {
-    let mut recorded = load(hidden)?;
+pub(super) fn removed_patterns(meta_dir: &OwnedFd, patterns: &[String]) -> io::Result<Vec<String>> {
+    let mut recorded = load(meta_dir)?;
     recorded.retain(|pattern| !patterns.contains(pattern));
     Ok(recorded)
 }
 
 /// Records `patterns` durably. A failure is only logged: a full disk must not prevent the resync
 /// that frees space, and the next session tries again.
-pub(super) fn record(hidden: &OwnedFd, patterns: &[String]) {
-    if load(hidden).is_ok_and(|recorded| recorded == patterns) {
+pub(super) fn record(meta_dir: &OwnedFd, patterns: &[String]) {
+    if load(meta_dir).is_ok_and(|recorded| recorded == patterns) {
         return;
     }
     let write = || -> io::Result<()> {
         crate::faults::step("exclusions-write")?;
         let flags = OPEN | OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC;
-        let mut file = File::from(openat(hidden, NEXT, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut file = File::from(openat(meta_dir, TEMP_FILE, flags, Mode::RUSR | Mode::WUSR)?);
         file.write_all(&serde_json::to_vec(patterns)?)?;
         file.sync_all()?;
-        renameat(hidden, NEXT, hidden, FILE)?;
-        Ok(fsync(hidden)?)
+        renameat(meta_dir, TEMP_FILE, meta_dir, FILE)?;
+        Ok(fsync(meta_dir)?)
     };
     if let Err(err) = write() {
         tracing::warn!(%err, "failed to record the exclude patterns; the next session retries");

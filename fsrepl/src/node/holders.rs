@@ -1,9 +1,10 @@
-//! Who holds a directory: the processes an operator has to end before it can be taken or left.
+//! Finds the processes that use a directory and must be stopped before it can be mounted over or
+//! unmounted.
 //!
-//! Read from `/proc`, while processes come and go: what vanishes meanwhile holds nothing.
+//! The information is read from `/proc`. Processes that exit during the scan are ignored.
 
-use super::mounts::{self, Mount, within};
-use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, HOLDERS};
+use super::mounts::{self, Mount, is_within};
+use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, MAX_LISTED_HOLDERS};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -13,37 +14,37 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// In which way a process holds a directory.
+/// The way in which a process uses a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeldBy {
-    /// It works there.
+    /// Its working directory is inside.
     WorkingDirectory(PathBuf),
-    /// It was confined there by chroot.
+    /// Its root directory (chroot) is inside.
     Root(PathBuf),
-    /// Its program lies there.
+    /// Its executable is inside.
     Program(PathBuf),
-    /// An open descriptor.
+    /// It has an open file descriptor inside.
     Open(PathBuf),
-    /// A mapped file.
+    /// It has mapped a file inside.
     Mapped(PathBuf),
 }
 
-/// A process that holds a directory, and the first way found.
+/// A process that uses a directory, with the first use that was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// Process id, in this node's view.
+    /// The process ID, in this process's PID namespace.
     pub pid: u32,
-    /// Its name.
+    /// The command name.
     pub command: String,
-    /// Whose it is.
+    /// The name of its user, or the UID if the name is unknown.
     pub user: String,
-    /// How it holds the directory.
+    /// How it uses the directory.
     pub how: HeldBy,
 }
 
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (way, path) = match &self.how {
+        let (usage, path) = match &self.how {
             HeldBy::WorkingDirectory(path) => ("working directory", path),
             HeldBy::Root(path) => ("root directory", path),
             HeldBy::Program(path) => ("program", path),
@@ -52,7 +53,7 @@ impl fmt::Display for Holder {
         };
         write!(
             f,
-            "{} (pid {}: {way} {}, user {})",
+            "{} (pid {}: {usage} {}, user {})",
             self.command,
             self.pid,
             path.display(),
@@ -62,8 +63,8 @@ impl fmt::Display for Holder {
 }
 
 impl Holder {
-    /// The process of this number, as it is now.
-    pub fn of(pid: u32, how: HeldBy) -> Holder {
+    /// Reads the current name and user of process `pid`.
+    pub fn from_pid(pid: u32, how: HeldBy) -> Holder {
         let read = |name: &str| fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
         let command = String::from_utf8_lossy(read("comm").trim_ascii_end()).into_owned();
         let status = String::from_utf8_lossy(&read("status")).into_owned();
@@ -86,54 +87,55 @@ impl Holder {
     }
 }
 
-/// Holders as one line.
+/// Formats a list of processes as one line.
 pub fn describe(holders: &[Holder]) -> String {
-    let words: Vec<String> = holders.iter().map(Holder::to_string).collect();
+    let descriptions: Vec<String> = holders.iter().map(Holder::to_string).collect();
     match holders.len() {
         0 => "no process could be identified".to_owned(),
-        HOLDERS.. => format!("{}, and perhaps more", words.join(", ")),
-        _ => words.join(", "),
+        MAX_LISTED_HOLDERS.. => format!("{}, and possibly more", descriptions.join(", ")),
+        _ => descriptions.join(", "),
     }
 }
 
-/// The processes other than this one that hold `dir` or something below it; at most
-/// [`HOLDERS`].
+/// Returns up to [`MAX_LISTED_HOLDERS`] other processes that use `dir` or anything below it.
 ///
-/// Processes of this mount namespace are recognised by path. In others the same directory may have
-/// another path (a container's volume) and the same path may be another directory, so their own
-/// mount tables are asked where they see our file systems.
-pub fn holders(dir: &Path) -> Vec<Holder> {
+/// Processes in this mount namespace are matched by path. In other namespaces, the same directory
+/// may have another path (a container's volume), and the same path may be another directory. Their
+/// own mount tables are therefore used to find where our file systems appear.
+pub fn find_holders(dir: &Path) -> Vec<Holder> {
     let dir = mounts::resolve(dir).unwrap_or_else(|_| dir.to_path_buf());
     let mut scan = Scan::new(dir);
-    others()
+    other_pids()
         .filter_map(|pid| scan.process(pid))
-        .take(HOLDERS)
+        .take(MAX_LISTED_HOLDERS)
         .collect()
 }
 
-/// The processes other than this one that use the file system `device` (`major:minor`) itself, mounted on `dir` here or
-/// anywhere in other mount namespaces, which may still show it where ours does not. Not those that stand beneath the mount,
-/// or in another one inside.
+/// Returns the other processes that use the file system `device` (`major:minor`) itself, either at
+/// `dir` in this mount namespace or anywhere in other namespaces, where it may still be mounted
+/// after it was unmounted here. Processes in the directory under the mount, or in a nested mount,
+/// are not included.
 pub fn users_of(device: &str, dir: &Path) -> Vec<Holder> {
-    let places = vec![(device.to_owned(), PathBuf::from("/"))];
+    let directories = vec![(device.to_owned(), PathBuf::from("/"))];
     let mut scan = Scan {
-        places,
+        directories,
         prefixes: HashMap::new(),
-        program: program(),
+        program: current_executable(),
         device: Some(device.to_owned()),
     };
-    if let Ok(own) = fs::read_link("/proc/thread-self/ns/mnt") {
+    if let Ok(namespace_link) = fs::read_link("/proc/thread-self/ns/mnt") {
         scan.prefixes
-            .insert(own.into_os_string(), vec![dir.to_path_buf()]);
+            .insert(namespace_link.into_os_string(), vec![dir.to_path_buf()]);
     }
-    others()
+    other_pids()
         .filter_map(|pid| scan.process(pid))
-        .take(HOLDERS)
+        .take(MAX_LISTED_HOLDERS)
         .collect()
 }
 
-/// The processes other than this one that have files open through mounts `ids` of the file system `device`: mounts that somebody has
-/// taken off while they were in use, and which no mount table and no path names any more.
+/// Returns the other processes that have files open through the mounts `ids` of the file system
+/// `device`. These mounts were detached while in use and no longer appear in any mount table or
+/// path.
 pub fn users_of_mounts(device: &str, ids: &[u64]) -> Vec<Holder> {
     if ids.is_empty() {
         return Vec::new();
@@ -144,61 +146,65 @@ pub fn users_of_mounts(device: &str, ids: &[u64]) -> Vec<Holder> {
             .ok()?
             .flatten()
             .take(HOLDER_DESCRIPTORS);
-        let through = |number: OsString| {
-            let about = fs::read_to_string(process.join("fdinfo").join(number)).ok()?;
-            about
+        let mount_id_of = |number: OsString| {
+            let fdinfo = fs::read_to_string(process.join("fdinfo").join(number)).ok()?;
+            fdinfo
                 .lines()
                 .find_map(|line| line.strip_prefix("mnt_id:"))?
                 .trim()
                 .parse()
                 .ok()
         };
-        let mut open = descriptors
-            .filter(|entry| through(entry.file_name()).is_some_and(|mount| ids.contains(&mount)));
-        // Numbers of mounts are given again.
+        let mut open = descriptors.filter(|entry| {
+            mount_id_of(entry.file_name()).is_some_and(|mount| ids.contains(&mount))
+        });
+        // Mount IDs are reused, so check the device too.
         let open = open.find(|entry| device_of(&entry.path()).as_deref() == Some(device))?;
-        Some(Holder::of(
+        Some(Holder::from_pid(
             pid,
             HeldBy::Open(fs::read_link(open.path()).ok()?),
         ))
     };
-    others().filter_map(uses).take(HOLDERS).collect()
+    other_pids()
+        .filter_map(uses)
+        .take(MAX_LISTED_HOLDERS)
+        .collect()
 }
 
-fn others() -> impl Iterator<Item = u32> {
+fn other_pids() -> impl Iterator<Item = u32> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .filter(|pid| *pid != std::process::id())
 }
 
-/// A directory of a file system: `(device, path inside it)`.
+/// A directory identified by its file system: `(device, path within the file system)`.
 type DevicePath = (String, PathBuf);
 
 struct Scan {
-    /// What `dir` shows, and what lies hidden under mounts on it.
-    places: Vec<DevicePath>,
-    /// Where each mount namespace sees these places.
+    /// The directory visible at `dir`, and those hidden under mounts on it.
+    directories: Vec<DevicePath>,
+    /// For each mount namespace, the paths at which these directories appear.
     prefixes: HashMap<OsString, Vec<PathBuf>>,
     program: Option<PathBuf>,
-    /// Only what is on this file system counts.
+    /// If set, only files on this file system count.
     device: Option<String>,
 }
 
-fn program() -> Option<PathBuf> {
+fn current_executable() -> Option<PathBuf> {
     fs::read_link("/proc/self/exe").ok()
 }
 
 impl Scan {
     fn new(dir: PathBuf) -> Self {
         let mut prefixes = HashMap::new();
-        if let Ok(own) = fs::read_link("/proc/thread-self/ns/mnt") {
-            prefixes.insert(own.into_os_string(), vec![dir.clone()]);
+        if let Ok(namespace_link) = fs::read_link("/proc/thread-self/ns/mnt") {
+            prefixes.insert(namespace_link.into_os_string(), vec![dir.clone()]);
         }
         Scan {
-            places: places(&dir).unwrap_or_default(),
+            directories: device_paths(&dir).unwrap_or_default(),
             prefixes,
-            program: program(),
+            program: current_executable(),
             device: None,
         }
     }
@@ -206,84 +212,92 @@ impl Scan {
     fn process(&mut self, pid: u32) -> Option<Holder> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let (program, device) = (self.program.clone(), self.device.clone());
-        let how = find(
+        let how = find_use(
             &process,
             self.prefixes_of(&process)?,
             program.as_deref(),
             device.as_deref(),
         )?;
-        Some(Holder::of(pid, how))
+        Some(Holder::from_pid(pid, how))
     }
 
     fn prefixes_of(&mut self, process: &Path) -> Option<&[PathBuf]> {
         let namespace = fs::read_link(process.join("ns/mnt")).ok()?.into_os_string();
         let seen = self.prefixes.entry(namespace).or_insert_with(|| {
             let mounts = mounts::read(&process.join("mountinfo")).unwrap_or_default();
-            self.places
+            self.directories
                 .iter()
-                .flat_map(|place| seen_at(place, &mounts))
+                .flat_map(|directory| visible_paths(directory, &mounts))
                 .collect()
         });
         Some(seen)
     }
 }
 
-/// The places `dir` stands for: that of the mount it is on, and of every mount stacked on it.
-fn places(dir: &Path) -> io::Result<Vec<DevicePath>> {
+/// Returns the directories that `dir` refers to: the one in the file system that contains it, and
+/// the root of every mount stacked on it.
+fn device_paths(dir: &Path) -> io::Result<Vec<DevicePath>> {
     let mounts = mounts::list()?;
-    let mut places: Vec<DevicePath> = mounts::stack(&mounts, dir)?
+    let mut directories: Vec<DevicePath> = mounts::stack(&mounts, dir)?
         .into_iter()
         .map(|m| (m.device.clone(), m.root.clone()))
         .collect();
     if let Some(parent) = dir.parent() {
-        let below = mounts::id_of(parent)?;
+        let below = mounts::mount_id_of(parent)?;
         let base = mounts.iter().find(|m| m.id == below);
-        places.extend(base.and_then(|m| Some((m.device.clone(), mounts::root_of(m, dir)?))));
+        directories
+            .extend(base.and_then(|m| Some((m.device.clone(), mounts::path_in_fs(m, dir)?))));
     }
-    Ok(places)
+    Ok(directories)
 }
 
-/// Every path under which a mount table shows `place` or a part of it.
-fn seen_at((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> {
+/// Returns every path at which the given directory, or a part of it, is visible in a mount table.
+fn visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> {
     let of_device = mounts.iter().filter(|m| m.device == *device);
     of_device
         .filter_map(|mount| {
             let path = match root.strip_prefix(&mount.root) {
-                // Joining nothing would leave a slash at the end.
-                Ok(below) if below.as_os_str().is_empty() => mount.point.clone(),
-                Ok(below) => mount.point.join(below),
-                Err(_) => mount.root.starts_with(root).then(|| mount.point.clone())?,
+                // Joining an empty path would add a trailing slash.
+                Ok(below) if below.as_os_str().is_empty() => mount.mount_point.clone(),
+                Ok(below) => mount.mount_point.join(below),
+                Err(_) => mount
+                    .root
+                    .starts_with(root)
+                    .then(|| mount.mount_point.clone())?,
             };
             let hidden = mounts
                 .iter()
-                .any(|m| m.parent == mount.id && path.starts_with(&m.point));
+                .any(|m| m.parent == mount.id && path.starts_with(&m.mount_point));
             (!hidden).then_some(path)
         })
         .collect()
 }
 
-fn find(
+fn find_use(
     process: &Path,
     prefixes: &[PathBuf],
     program: Option<&Path>,
     device: Option<&str>,
 ) -> Option<HeldBy> {
-    // The engines of other modules map nothing of any directory, and there may be hundreds.
-    let own = || program.is_some() && fs::read_link(process.join("exe")).ok().as_deref() == program;
-    // By path first: nothing else is asked, which might be on a server that does not answer.
-    let there =
+    // Skip the mappings of other engines: they map nothing from any replicated directory, and there
+    // may be hundreds of them.
+    let is_engine =
+        || program.is_some() && fs::read_link(process.join("exe")).ok().as_deref() == program;
+    // Match the path first, so that unrelated files, which may be on an unresponsive server, are
+    // never accessed.
+    let is_on_device =
         |link: &Path| device.is_none_or(|device| device_of(link).as_deref() == Some(device));
-    let held = |link: PathBuf| {
+    let matching_target = |link: PathBuf| {
         let path = fs::read_link(&link)
             .ok()
-            .filter(|path| matches(path.as_os_str().as_bytes(), prefixes));
-        path.filter(|_| there(&link))
+            .filter(|path| is_under_any(path.as_os_str().as_bytes(), prefixes));
+        path.filter(|_| is_on_device(&link))
     };
-    let plain = |name: &str| held(process.join(name));
-    plain("cwd")
+    let check_link = |name: &str| matching_target(process.join(name));
+    check_link("cwd")
         .map(HeldBy::WorkingDirectory)
-        .or_else(|| plain("root").map(HeldBy::Root))
-        .or_else(|| plain("exe").map(HeldBy::Program))
+        .or_else(|| check_link("root").map(HeldBy::Root))
+        .or_else(|| check_link("exe").map(HeldBy::Program))
         .or_else(|| {
             let descriptors = fs::read_dir(process.join("fd"))
                 .ok()?
@@ -291,33 +305,35 @@ fn find(
                 .take(HOLDER_DESCRIPTORS);
             descriptors
                 .map(|entry| entry.path())
-                .find_map(held)
+                .find_map(matching_target)
                 .map(HeldBy::Open)
         })
         .or_else(|| {
-            if own() {
+            if is_engine() {
                 None
             } else {
-                mapped(&process.join("maps"), prefixes, device).map(HeldBy::Mapped)
+                find_mapping(&process.join("maps"), prefixes, device).map(HeldBy::Mapped)
             }
         })
 }
 
-/// The file system that a link of /proc leads to, as the kernel knows it: no engine is asked, which may be gone.
+/// Returns the device of the target of a `/proc` link, from cached attributes. No FUSE request is
+/// sent, because the engine may be gone.
 fn device_of(link: &Path) -> Option<String> {
     let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
     Some(format!("{}:{}", found.stx_dev_major, found.stx_dev_minor))
 }
 
-fn matches(path: &[u8], prefixes: &[PathBuf]) -> bool {
-    // The kernel marks removed files by a suffix; the removed directory itself counts too.
+fn is_under_any(path: &[u8], prefixes: &[PathBuf]) -> bool {
+    // The kernel marks deleted files with a suffix. The directory itself counts even if it has been
+    // deleted.
     let path = path.strip_suffix(b" (deleted)").unwrap_or(path);
-    prefixes.iter().any(|dir| within(path, dir))
+    prefixes.iter().any(|dir| is_within(path, dir))
 }
 
-fn mapped(maps: &Path, prefixes: &[PathBuf], device: Option<&str>) -> Option<PathBuf> {
+fn find_mapping(maps: &Path, prefixes: &[PathBuf], device: Option<&str>) -> Option<PathBuf> {
     let mut table = Vec::new();
-    // An error in the middle means that the process ended; what was read by then still counts.
+    // A read error means that the process has exited. The lines read so far are still used.
     let _ = fs::File::open(maps)
         .ok()?
         .take(HOLDER_MAPPINGS)
@@ -331,10 +347,10 @@ fn mapped(maps: &Path, prefixes: &[PathBuf], device: Option<&str>) -> Option<Pat
     });
     paths
         .into_iter()
-        .find(|path| matches(path.as_os_str().as_bytes(), prefixes))
+        .find(|path| is_under_any(path.as_os_str().as_bytes(), prefixes))
 }
 
-/// The fourth word: `fd:01`, in hexadecimal.
+/// Parses the device from the fourth field of a `maps` line (hexadecimal, such as `fd:01`).
 fn maps_device(head: &[u8]) -> Option<String> {
     let (major, minor) = std::str::from_utf8(head)
         .ok()?
@@ -353,11 +369,11 @@ mod tests {
     use std::io::Write;
     use std::process::{Child, Command, Stdio};
 
-    /// A process that ends with the test, whatever happens, and has said that it is set up.
-    struct Other(Child);
+    /// A child process that has completed its setup. It is killed on drop.
+    struct TestProcess(Child);
 
-    impl Other {
-        fn shell(script: &str, at: &Path) -> Other {
+    impl TestProcess {
+        fn shell(script: &str, at: &Path) -> TestProcess {
             let script = format!("{script}; echo set; read wait");
             let mut shell = Command::new("sh");
             shell
@@ -366,55 +382,55 @@ mod tests {
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped());
             let mut child = shell.spawn().unwrap();
-            let mut word = [0; 4];
+            let mut ready = [0; 4];
             child
                 .stdout
                 .as_mut()
                 .unwrap()
-                .read_exact(&mut word)
+                .read_exact(&mut ready)
                 .unwrap();
-            Other(child)
+            TestProcess(child)
         }
     }
 
-    impl Drop for Other {
+    impl Drop for TestProcess {
         fn drop(&mut self) {
             let _ = self.0.kill();
             let _ = self.0.wait();
         }
     }
 
-    fn only(dir: &Path) -> Holder {
-        let found = holders(dir);
+    fn single_holder(dir: &Path) -> Holder {
+        let found = find_holders(dir);
         assert_eq!(found.len(), 1, "{}", describe(&found));
         found.into_iter().next().unwrap()
     }
 
     #[test]
-    fn working_directory_and_open_file() {
+    fn finds_working_directory_and_open_file() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
-        assert_eq!(holders(&dir), []);
+        assert_eq!(find_holders(&dir), []);
         fs::create_dir(dir.join("sub")).unwrap();
         {
-            let other = Other::shell("true", &dir.join("sub"));
-            let holder = only(&dir);
+            let other = TestProcess::shell("true", &dir.join("sub"));
+            let holder = single_holder(&dir);
             assert_eq!((holder.pid, holder.command.as_str()), (other.0.id(), "sh"));
             assert_eq!(holder.how, HeldBy::WorkingDirectory(dir.join("sub")));
         }
-        let _other = Other::shell(
+        let _other = TestProcess::shell(
             &format!("exec 5>{0}/file; rm {0}/file", dir.display()),
             Path::new("/"),
         );
         assert_eq!(
-            only(&dir).how,
+            single_holder(&dir).how,
             HeldBy::Open(PathBuf::from(format!("{}/file (deleted)", dir.display())))
         );
-        assert_eq!(holders(&dir.join("sub")), []);
+        assert_eq!(find_holders(&dir.join("sub")), []);
     }
 
     #[test]
-    fn a_program_and_its_mapping() {
+    fn finds_executable_and_its_mapping() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
         fs::copy("/bin/cat", dir.join("cat")).unwrap();
@@ -422,17 +438,17 @@ mod tests {
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
-        let other = Other(child);
-        assert_eq!(only(&dir).how, HeldBy::Program(dir.join("cat")));
+        let other = TestProcess(child);
+        assert_eq!(single_holder(&dir).how, HeldBy::Program(dir.join("cat")));
         let maps = PathBuf::from(format!("/proc/{}/maps", other.0.id()));
         assert_eq!(
-            mapped(&maps, std::slice::from_ref(&dir), None),
+            find_mapping(&maps, std::slice::from_ref(&dir), None),
             Some(dir.join("cat"))
         );
     }
 
     #[test]
-    fn the_same_place_at_another_path_in_another_namespace() {
+    fn finds_bind_mount_in_another_namespace() {
         let temp = tempfile::tempdir().unwrap();
         let base = fs::canonicalize(temp.path()).unwrap();
         let (dir, volume) = (base.join("data"), base.join("volume"));
@@ -440,52 +456,54 @@ mod tests {
         fs::create_dir(&volume).unwrap();
         let _inside = in_private_mounts(|| {
             mount_bind(&dir, &volume).unwrap();
-            Other::shell("true", &volume)
+            TestProcess::shell("true", &volume)
         });
-        assert_eq!(only(&dir).how, HeldBy::WorkingDirectory(volume));
+        assert_eq!(single_holder(&dir).how, HeldBy::WorkingDirectory(volume));
     }
 
-    /// Who stands in the directory beneath a mount, or in one that is mounted inside, does not keep the mount itself.
+    /// A process in the directory under a mount, or in a nested mount, does not use the mounted
+    /// file system itself.
     #[test]
-    fn only_users_of_the_file_system_itself() {
+    fn users_of_ignores_covered_and_nested_mounts() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
-        let beneath = Other::shell("true", &dir);
+        let under_mount = TestProcess::shell("true", &dir);
         in_private_mounts(|| {
             let tmpfs = |at: &Path| mount("none", at, "tmpfs", MountFlags::empty(), None).unwrap();
             tmpfs(&dir);
             fs::create_dir_all(dir.join("sub")).unwrap();
             tmpfs(&dir.join("sub"));
             let device = device_of(&dir).unwrap();
-            let _inside = Other::shell("true", &dir.join("sub"));
+            let _inside = TestProcess::shell("true", &dir.join("sub"));
             assert_eq!(users_of(&device, &dir), []);
-            let shell = Other::shell("true", &dir);
+            let shell = TestProcess::shell("true", &dir);
             let found = users_of(&device, &dir);
             assert_eq!(
                 found.iter().map(|holder| holder.pid).collect::<Vec<_>>(),
                 [shell.0.id()],
-                "and not {}",
-                beneath.0.id()
+                "process {} under the mount must not be listed",
+                under_mount.0.id()
             );
             let program = dir.join("cat");
             fs::copy("/bin/cat", &program).unwrap();
-            let mut runs = Other(
+            let mut running = TestProcess(
                 Command::new(&program)
                     .stdin(Stdio::piped())
                     .stdout(Stdio::piped())
                     .spawn()
                     .unwrap(),
             );
-            // Its start is told before it is mapped: once it answers, it is.
-            runs.0.stdin.as_mut().unwrap().write_all(b"x").unwrap();
-            runs.0
+            // `spawn` returns before the executable is mapped, so wait for it to echo a byte.
+            running.0.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+            running
+                .0
                 .stdout
                 .as_mut()
                 .unwrap()
                 .read_exact(&mut [0])
                 .unwrap();
-            let maps = PathBuf::from(format!("/proc/{}/maps", runs.0.id()));
-            let mapped = |device| mapped(&maps, std::slice::from_ref(&dir), Some(device));
+            let maps = PathBuf::from(format!("/proc/{}/maps", running.0.id()));
+            let mapped = |device| find_mapping(&maps, std::slice::from_ref(&dir), Some(device));
             assert_eq!(
                 (mapped(&device), mapped("0:0")),
                 (Some(program.clone()), None)
@@ -494,18 +512,18 @@ mod tests {
     }
 
     #[test]
-    fn the_same_path_to_another_place_is_none() {
+    fn same_path_in_another_namespace_does_not_match() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
         let _inside = in_private_mounts(|| {
             mount("none", &dir, "tmpfs", MountFlags::empty(), None).unwrap();
-            Other::shell("true", &dir)
+            TestProcess::shell("true", &dir)
         });
-        assert_eq!(holders(&dir), []);
+        assert_eq!(find_holders(&dir), []);
     }
 
     #[test]
-    fn a_line_for_the_operator() {
+    fn holder_is_described_in_one_line() {
         let holder = Holder {
             pid: 812,
             command: "bash".into(),
@@ -516,6 +534,6 @@ mod tests {
             describe(&[holder]),
             "bash (pid 812: working directory /data/x, user alice)"
         );
-        assert_eq!(Holder::of(1, HeldBy::Root("/".into())).user, "root");
+        assert_eq!(Holder::from_pid(1, HeldBy::Root("/".into())).user, "root");
     }
 }

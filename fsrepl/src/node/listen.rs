@@ -1,10 +1,11 @@
-//! Where a secondary's connections come from: its own port, or the cluster's daemon. Who is let in is [`super::follow`]'s business.
+//! Accepts a secondary's connections, either on its own port or from the cluster daemon. Admission
+//! is handled in [`super::secondary`].
 
-use super::follow::Follower;
-use super::handed;
+use super::handoff;
 use super::options::Listen;
-use crate::limits::{ACCEPT_AT_ONCE, ACCEPT_OF_ONE};
-use crate::places::PortSlots;
+use super::secondary::Secondary;
+use crate::connection_limiter::PortSlots;
+use crate::limits::{MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_SOURCE};
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -12,25 +13,25 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The thread that takes connections.
-pub(super) struct Listening {
-    follower: Arc<Follower>,
-    wake: AcceptWaker,
+/// A handle to the thread that accepts connections.
+pub(super) struct ListenerHandle {
+    secondary: Arc<Secondary>,
+    waker: AcceptWaker,
     thread: JoinHandle<()>,
 }
 
-/// How the accepting thread is woken.
+/// The means of waking the accepting thread.
 enum AcceptWaker {
     Address(SocketAddr),
-    Handed(handed::Receiver),
+    Handoff(handoff::Receiver),
 }
 
-/// Starts to listen.
-pub(super) fn listen(follower: Arc<Follower>) -> io::Result<Listening> {
-    let (wake, next): (
+/// Starts accepting connections.
+pub(super) fn listen(secondary: Arc<Secondary>) -> io::Result<ListenerHandle> {
+    let (waker, next_connection): (
         AcceptWaker,
         Box<dyn FnMut() -> io::Result<TcpStream> + Send>,
-    ) = match &follower.options.listen {
+    ) = match &secondary.options.listen {
         Listen::Address(address) => {
             let listener = TcpListener::bind(address)?;
             (
@@ -38,41 +39,45 @@ pub(super) fn listen(follower: Arc<Follower>) -> io::Result<Listening> {
                 Box::new(move || listener.accept().map(|(stream, _)| stream)),
             )
         }
-        Listen::Handed(_) => {
+        Listen::FromDaemon(_) => {
             let receiver =
-                handed::Receiver::bind(&follower.options.places.run, &follower.options.name)?;
-            let taking = receiver.try_clone()?;
+                handoff::Receiver::bind(&secondary.options.dirs.run, &secondary.options.name)?;
+            let accepting = receiver.try_clone()?;
             (
-                AcceptWaker::Handed(receiver),
-                Box::new(move || taking.next()),
+                AcceptWaker::Handoff(receiver),
+                Box::new(move || accepting.accept()),
             )
         }
     };
-    let serving = follower.clone();
+    let shared = secondary.clone();
     let thread = std::thread::Builder::new()
         .name("accept".into())
-        .spawn(move || accept(&serving, next))?;
-    Ok(Listening {
-        follower,
-        wake,
+        .spawn(move || accept_loop(&shared, next_connection))?;
+    Ok(ListenerHandle {
+        secondary,
+        waker,
         thread,
     })
 }
 
-/// A primary that a cluster names has its place before it has proved anything.
-fn places(listen: &Listen) -> Arc<PortSlots> {
-    let places = PortSlots::new(ACCEPT_AT_ONCE, ACCEPT_OF_ONE);
-    if let Listen::Handed(primary) = listen {
-        places.know(primary.iter().copied());
+/// Creates the connection slots. A primary that is configured in the cluster is guaranteed a slot
+/// before it has authenticated.
+fn connection_slots(listen: &Listen) -> Arc<PortSlots> {
+    let slots = PortSlots::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_SOURCE);
+    if let Listen::FromDaemon(primary) = listen {
+        slots.trust(primary.iter().copied());
     }
-    places
+    slots
 }
 
-fn accept(serving: &Arc<Follower>, mut next: impl FnMut() -> io::Result<TcpStream>) {
-    let places = places(&serving.options.listen);
+fn accept_loop(
+    shared: &Arc<Secondary>,
+    mut next_connection: impl FnMut() -> io::Result<TcpStream>,
+) {
+    let slots = connection_slots(&shared.options.listen);
     loop {
-        let stream = next();
-        if serving.ending.load(SeqCst) {
+        let stream = next_connection();
+        if shared.stopping.load(SeqCst) {
             return;
         }
         let Ok(stream) = stream else {
@@ -82,34 +87,34 @@ fn accept(serving: &Arc<Follower>, mut next: impl FnMut() -> io::Result<TcpStrea
         let Ok(from) = stream.peer_addr() else {
             continue;
         };
-        let Some(place) = places.take(from.ip(), &stream) else {
+        let Some(slot) = slots.acquire(from.ip(), &stream) else {
             continue;
         };
-        let follower = serving.clone();
+        let secondary = shared.clone();
         let session = std::thread::Builder::new().name("session".into());
-        // Without a thread the connection is closed; the primary comes again.
-        let _ = session.spawn(move || follower.connection(stream, from, place));
+        // If no thread can be started, the connection is closed and the primary reconnects.
+        let _ = session.spawn(move || secondary.handle_connection(stream, from, slot));
     }
 }
 
-impl Listening {
-    /// Stops taking connections.
+impl ListenerHandle {
+    /// Stops accepting connections.
     pub fn stop(self) {
-        self.follower.ending.store(true, SeqCst);
-        let woken = match self.wake {
-            AcceptWaker::Address(mut own) => {
-                if own.ip().is_unspecified() {
-                    own.set_ip(if own.is_ipv4() {
+        self.secondary.stopping.store(true, SeqCst);
+        let woken = match self.waker {
+            AcceptWaker::Address(mut local_address) => {
+                if local_address.ip().is_unspecified() {
+                    local_address.set_ip(if local_address.is_ipv4() {
                         [127, 0, 0, 1].into()
                     } else {
                         std::net::Ipv6Addr::LOCALHOST.into()
                     });
                 }
-                TcpStream::connect_timeout(&own, Duration::from_millis(500)).is_ok()
+                TcpStream::connect_timeout(&local_address, Duration::from_millis(500)).is_ok()
             }
-            AcceptWaker::Handed(receiver) => receiver.close(),
+            AcceptWaker::Handoff(receiver) => receiver.close(),
         };
-        // If nothing woke the accepting thread, it ends with the process.
+        // If the accepting thread could not be woken, it exits with the process.
         if woken {
             let _ = self.thread.join();
         }
@@ -123,24 +128,28 @@ mod tests {
     use std::net::IpAddr;
     use std::os::unix::net::UnixStream;
 
-    /// A host with many addresses pushed the other node's connection out before that had proved its key, in the first session of an engine.
+    /// Regression test: in an engine's first session, a host with many addresses evicted the other
+    /// node's connection before it had authenticated.
     #[test]
-    fn strangers_do_not_push_out_the_primary_before_its_first_proof() {
+    fn connection_flood_does_not_evict_unauthenticated_primary() {
         let node = IpAddr::from([10, 0, 0, 1]);
-        let stays = |listen: &Listen| {
-            let places = places(listen);
-            let (ours, mut theirs) = UnixStream::pair().unwrap();
-            let _place = places.take(node, &ours).unwrap();
+        let survives_flood = |listen: &Listen| {
+            let slots = connection_slots(listen);
+            let (accepted, mut client) = UnixStream::pair().unwrap();
+            let _slot = slots.acquire(node, &accepted).unwrap();
             let flood: Vec<_> = (0..200)
-                .map(|n| places.take(IpAddr::from([10, 0, 1, n]), UnixStream::pair().unwrap().0))
+                .map(|n| slots.acquire(IpAddr::from([10, 0, 1, n]), UnixStream::pair().unwrap().0))
                 .collect();
             assert!(flood.iter().all(Option::is_some));
-            theirs.set_nonblocking(true).unwrap();
-            theirs
+            client.set_nonblocking(true).unwrap();
+            client
                 .read(&mut [0])
-                .is_err_and(|why| why.kind() == ErrorKind::WouldBlock)
+                .is_err_and(|err| err.kind() == ErrorKind::WouldBlock)
         };
-        assert!(stays(&Listen::Handed(vec![node])));
-        assert!(!stays(&Listen::Handed(Vec::new())), "the flood is one");
+        assert!(survives_flood(&Listen::FromDaemon(vec![node])));
+        assert!(
+            !survives_flood(&Listen::FromDaemon(Vec::new())),
+            "the flood must evict an untrusted address"
+        );
     }
 }

@@ -3,8 +3,8 @@
 //! A marker is an empty file in `.understudy` whose name contains the period, so it needs no data
 //! block on a full disk. The names are described in `docs/formats.md`.
 
-use crate::id::Stamp;
-use crate::objects::trees::names_in;
+use crate::id::Timestamp;
+use crate::objects::trees::list_names;
 use crate::sys::Sys;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
@@ -13,12 +13,12 @@ use rustix::io::Errno;
 /// A period between two times of the file system's clock. Both ends are excluded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    pub(super) after: Stamp,
-    pub(super) before: Stamp,
+    pub(super) after: Timestamp,
+    pub(super) before: Timestamp,
 }
 
 impl Span {
-    pub(super) fn contains(&self, time: Stamp) -> bool {
+    pub(super) fn contains(&self, time: Timestamp) -> bool {
         self.after < time && time < self.before
     }
 }
@@ -42,14 +42,14 @@ impl Marker {
     }
 
     pub(super) fn file_name(self, Span { after, before }: Span) -> String {
-        let stamp = |time: Stamp| format!("{}.{:09}", time.sec, time.nsec);
+        let stamp = |time: Timestamp| format!("{}.{:09}", time.sec, time.nsec);
         format!("{}{}_{}", self.prefix(), stamp(after), stamp(before))
     }
 
     fn parse(self, name: &str) -> Option<Span> {
         let stamp = |text: &str| {
             let (sec, nsec) = text.split_once('.')?;
-            Some(Stamp {
+            Some(Timestamp {
                 sec: sec.parse().ok()?,
                 nsec: nsec.parse().ok()?,
             })
@@ -62,8 +62,8 @@ impl Marker {
     }
 
     /// Returns the periods that have this marker.
-    pub(super) fn list(self, hidden: &OwnedFd) -> Sys<Vec<Span>> {
-        let names = names_in(hidden)?;
+    pub(super) fn list(self, meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
+        let names = list_names(meta_dir)?;
         let spans = names
             .iter()
             .filter_map(|name| self.parse(name.to_str().ok()?));
@@ -71,23 +71,23 @@ impl Marker {
     }
 
     /// Sets this marker for `spans`, durably.
-    pub(super) fn add(self, hidden: &OwnedFd, spans: &[Span]) -> Sys<()> {
+    pub(super) fn add(self, meta_dir: &OwnedFd, spans: &[Span]) -> Sys<()> {
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for span in spans {
             crate::faults::step("marker-create")?;
             let name = self.file_name(*span);
-            fsync(openat(hidden, name, flags, Mode::RUSR | Mode::WUSR)?)?;
+            fsync(openat(meta_dir, name, flags, Mode::RUSR | Mode::WUSR)?)?;
         }
-        fsync(hidden)
+        fsync(meta_dir)
     }
 
     /// Removes this marker from `spans`. A failure is only logged, because a leftover marker costs
     /// at most another scan or another conflict copy.
-    pub(super) fn remove(self, hidden: &OwnedFd, spans: &[Span]) {
+    pub(super) fn remove(self, meta_dir: &OwnedFd, spans: &[Span]) {
         for span in spans {
             let name = self.file_name(*span);
             let removed = crate::faults::step("marker-remove")
-                .and_then(|()| unlinkat(hidden, &name, AtFlags::empty()));
+                .and_then(|()| unlinkat(meta_dir, &name, AtFlags::empty()));
             match removed {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(err) => tracing::warn!(%err, name, "failed to remove a marker"),

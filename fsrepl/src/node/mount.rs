@@ -1,16 +1,18 @@
-//! Taking a directory over, from a killed engine too, and leaving it again, whoever still uses it.
+//! Takes control of a directory, including one left by a killed engine, and unmounts it again, even
+//! while it is in use.
 
-use super::identity::hidden_directory;
-use super::mounts::{self, FUSE_KIND, Mount};
-use super::options::{MountOptions, Outcome};
+use super::identity::create_meta_dir;
+use super::mounts::{self, FUSE_FS_TYPE, Mount};
+use super::options::{EngineResult, MountOptions};
 use super::private::PrivateTree;
-use super::stop::{StopSignal, Wake};
+use super::stop::{StopReason, StopSignal};
 use super::writeback::Writeback;
 use super::{holders, privilege};
-use crate::apply::{Exclude, Volume};
-use crate::fuse::Mounted;
+use crate::apply::{Exclude, ReplicatedDir};
+use crate::fuse::FuseMount;
 use crate::limits::{
-    COPIES_PATIENCE, FORCED_WRITEBACK_TIMEOUT, LEAVE_LOOK, LEAVE_TIMEOUT, STALE_MOUNTS, STALE_PROBE,
+    FORCED_WRITEBACK_TIMEOUT, FUSE_SESSION_END_TIMEOUT, LEAVE_TIMEOUT, STALE_MOUNTS, STALE_PROBE,
+    UNMOUNT_BACKOFF,
 };
 use crate::objects::Objects;
 use crate::report::{EngineEvent, Failure, FailureKind, Reporter};
@@ -20,174 +22,203 @@ use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
-/// What both engines do before anything else: allowed to run, alone on the directory, with a way of their own
-/// to its files.
+/// The first step of both the primary and the secondary. Checks privileges, removes stale mounts,
+/// ensures that no process uses the directory, and opens private access to its files.
 pub(super) fn take_over(dir: &Path, report: &Reporter) -> Result<PrivateTree, Failure> {
     privilege::check(true)?;
-    for removed in clean(dir)? {
+    for removed in remove_stale_mounts(dir)? {
         report(EngineEvent::Notice(removed));
     }
-    refuse_busy(dir)?;
+    ensure_not_in_use(dir)?;
     let tree = PrivateTree::open(dir)?;
     privilege::protect();
     Ok(tree)
 }
 
-pub(super) fn failed(dir: &Path, why: impl std::fmt::Display) -> Failure {
+pub(super) fn replication_failure(dir: &Path, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("cannot replicate {}", dir.display()),
-        why.to_string(),
-        "see the log for what happened before",
+        err.to_string(),
+        "see the log for earlier errors",
     )
 }
 
-fn refuse_busy(dir: &Path) -> Result<(), Failure> {
-    let holders = holders::holders(dir);
+fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
+    let holders = holders::find_holders(dir);
     if holders.is_empty() {
         return Ok(());
     }
-    let why = format!("it is in use by {}", holders::describe(&holders));
-    let cure = "stop them first, a service by `systemctl disable --now` on both servers: what they have open would not be replicated";
+    let reason = format!("it is in use by {}", holders::describe(&holders));
+    let hint = "stop these processes first (a service with `systemctl disable --now` on both servers): files that they have open would not be replicated";
     Err(Failure::new(
         FailureKind::Refused,
         format!("cannot take over {}", dir.display()),
-        why,
-        cure,
+        reason,
+        hint,
     ))
 }
 
-/// With `hidden`, ids are kept there from one run to the next.
-pub(super) fn volume(
+/// Opens the replicated directory. With `meta_dir`, object IDs are persisted there across restarts.
+pub(super) fn open_replicated_dir(
     options: &MountOptions,
     tree: &PrivateTree,
-    hidden: Option<&OwnedFd>,
-) -> Result<Volume, Failure> {
-    let exclude = Exclude::new(&options.exclude).map_err(|why| {
+    meta_dir: Option<&OwnedFd>,
+) -> Result<ReplicatedDir, Failure> {
+    let exclude = Exclude::new(&options.exclude).map_err(|err| {
         Failure::new(
             FailureKind::Usage,
             "cannot use --exclude",
-            why,
+            err,
             "for example --exclude '/tmp/**'",
         )
     })?;
-    let root = tree.duplicate().map_err(|why| failed(&options.dir, why))?;
-    let objects = match hidden {
-        Some(hidden) => Objects::open(root, hidden).map_err(|why| failed(&options.dir, why))?,
-        None => Objects::new(root).map_err(|why| failed(&options.dir, why))?,
+    let root = tree
+        .duplicate()
+        .map_err(|err| replication_failure(&options.dir, err))?;
+    let objects = match meta_dir {
+        Some(meta_dir) => {
+            Objects::open(root, meta_dir).map_err(|err| replication_failure(&options.dir, err))?
+        }
+        None => Objects::new(root).map_err(|err| replication_failure(&options.dir, err))?,
     };
-    Ok(Volume::new(objects, exclude))
+    Ok(ReplicatedDir::new(objects, exclude))
 }
 
-/// Takes the mount away once nobody uses it. While it is in use, says by whom; told again to end, it cuts them off: the
-/// directory is out of sight, and whatever they still ask for gets an error, so that nothing is acknowledged that nobody
-/// replicates. All requests are answered when this returns. Some: it was left, and this happened to somebody. `lost`: mounts of it that
-/// others have taken off.
+/// Unmounts the directory once it is no longer in use. All requests have completed when this
+/// returns.
+///
+/// While it is busy, the processes that use it are reported. A second termination signal forces the
+/// unmount: the mount is detached and all further requests fail, so that no write is acknowledged
+/// without being replicated.
+///
+/// Returns `Some` if the unmount succeeded but cut off processes. `detached_mounts` are the IDs of
+/// mounts of this file system that other programs have detached.
 pub(super) fn unmount(
-    mounted: &mut Mounted,
+    fuse_mount: &mut FuseMount,
     writeback: &Writeback,
     dir: &Path,
-    lost: &[u64],
+    detached_mounts: &[u64],
     stop: &StopSignal,
     report: &Reporter,
 ) -> Result<Option<Failure>, Failure> {
-    let mut told = String::new();
-    let device = mounted.device().to_owned();
-    // Whatever else is there stays: what lies beneath, and what somebody has mounted over it.
-    let is_there = || mounts::replica_on(dir).as_ref() == Some(&device);
-    let mut pause = LEAVE_LOOK.0;
+    let mut reported = String::new();
+    let device = fuse_mount.device().to_owned();
+    // Unmount only our own mount, not the one under it or one that was mounted over it.
+    let is_mounted = || mounts::engine_device_on(dir).as_ref() == Some(&device);
+    let mut pause = UNMOUNT_BACKOFF.0;
     let users = loop {
-        if !is_there() {
-            break end_copies(mounted, writeback, dir, lost, stop, report)?;
+        if !is_mounted() {
+            break disconnect_mount_copies(
+                fuse_mount,
+                writeback,
+                dir,
+                detached_mounts,
+                stop,
+                report,
+            )?;
         }
-        match mounted.unmount(false) {
+        match fuse_mount.unmount(false) {
             Ok(()) => continue,
-            // The latter: unmounted by hand just now.
+            // `EINVAL` means that it has just been unmounted manually.
             Err(Errno::BUSY | Errno::INVAL) => {}
-            Err(why) => return Err(failed(dir, why)),
+            Err(err) => return Err(replication_failure(dir, err)),
         }
-        // Whoever cannot be named (a request that is being answered) is mostly gone at the next look.
-        let users = if pause < LEAVE_LOOK.1 {
+        // A use that belongs to no process, such as a request in flight, is usually gone at the
+        // next attempt, so do not scan at first.
+        let users = if pause < UNMOUNT_BACKOFF.1 {
             Vec::new()
         } else {
-            holders::holders(dir)
+            holders::find_holders(dir)
         };
-        let named = holders::describe(&users);
-        if !users.is_empty() && named != told {
+        let description = holders::describe(&users);
+        if !users.is_empty() && description != reported {
             report(EngineEvent::Notice(format!(
-                "{} is still in use by {named}: stop them, or signal again to cut them off",
+                "{} is still in use by {description}: stop them, or send the signal again to force the unmount",
                 dir.display()
             )));
-            told = named;
+            reported = description;
         }
-        if let Some(Wake::Terminate) = stop.wait(pause) {
-            let users = holders::holders(dir);
-            if is_there() {
-                mounted.unmount(true).map_err(|why| failed(dir, why))?;
+        if let Some(StopReason::Terminate) = stop.wait(pause) {
+            let users = holders::find_holders(dir);
+            if is_mounted() {
+                fuse_mount
+                    .unmount(true)
+                    .map_err(|err| replication_failure(dir, err))?;
             }
-            cut_off(mounted, writeback, dir, report)?;
+            force_disconnect(fuse_mount, writeback, dir, report)?;
             break Some(users);
         }
-        pause = (pause * 2).min(LEAVE_LOOK.1);
+        pause = (pause * 2).min(UNMOUNT_BACKOFF.1);
     };
     writeback.stop();
-    mounted.join().map_err(|why| failed(dir, why))?;
+    fuse_mount
+        .join()
+        .map_err(|err| replication_failure(dir, err))?;
     Ok(users.map(|users| {
-        let why = format!("it was in use by {}", holders::describe(&users));
+        let err = format!("it was in use by {}", holders::describe(&users));
         Failure::new(
             FailureKind::Failed,
-            format!("{} was cut off", dir.display()),
-            why,
-            "restart what used it",
+            format!("{} was forcibly unmounted", dir.display()),
+            err,
+            "restart the processes that were using it",
         )
     }))
 }
 
-/// The mount is gone here. Other mount namespaces (containers, services with mounts of their own) may have got copies of it
-/// when they were made: those nobody uses must not keep the engine from ending. Some: these were cut off.
-fn end_copies(
-    mounted: &mut Mounted,
+/// Ends the FUSE connection after the mount is gone from this namespace.
+///
+/// Other mount namespaces (containers, services with private mounts) may have inherited copies of
+/// the mount. Unused copies must not keep the engine from exiting. Returns the processes that were
+/// cut off, or `None` after a clean end.
+fn disconnect_mount_copies(
+    fuse_mount: &mut FuseMount,
     writeback: &Writeback,
     dir: &Path,
-    lost: &[u64],
+    detached_mounts: &[u64],
     stop: &StopSignal,
     report: &Reporter,
 ) -> Result<Option<Vec<holders::Holder>>, Failure> {
-    let mut told = false;
-    while !mounted.is_over() {
-        let mut users = holders::users_of(mounted.device(), dir);
-        users.extend(holders::users_of_mounts(mounted.device(), lost));
+    let mut reported = false;
+    while !fuse_mount.has_exited() {
+        let mut users = holders::users_of(fuse_mount.device(), dir);
+        users.extend(holders::users_of_mounts(
+            fuse_mount.device(),
+            detached_mounts,
+        ));
         if users.is_empty() {
             // Before Linux 6.16, unmapping a file only queues its dirty pages, and the end of the
             // connection discards the queue. `writeback` has kept the connection open until now.
-            let drained = mounted.drain(LEAVE_TIMEOUT).unwrap_or_else(|err| {
+            let drained = fuse_mount.drain(LEAVE_TIMEOUT).unwrap_or_else(|err| {
                 tracing::warn!(%err, "cannot check for pending writes of memory-mapped files");
                 true
             });
             if !drained {
-                cut_off(mounted, writeback, dir, report)?;
+                force_disconnect(fuse_mount, writeback, dir, report)?;
                 return Ok(Some(users));
             }
             writeback.stop();
-            if !mounted.is_over_within(COPIES_PATIENCE) {
+            if !fuse_mount.wait_for_exit(FUSE_SESSION_END_TIMEOUT) {
                 tracing::info!(
-                    "copies of the mount in other mount namespaces are ended: nobody uses them"
+                    "disconnecting unused copies of the mount in other mount namespaces"
                 );
-                mounted.abort().map_err(|why| failed(dir, why))?;
+                fuse_mount
+                    .abort()
+                    .map_err(|error| replication_failure(dir, error))?;
             }
             return Ok(None);
         }
-        if !told {
+        if !reported {
             let users = holders::describe(&users);
-            let words = "stop them, or signal again to cut them off";
+            let hint = "stop them, or send the signal again to force the unmount";
             report(EngineEvent::Notice(format!(
-                "{} is still in use, where this node does not show it, by {users}: {words}",
+                "{} is still in use through a detached mount or another mount namespace by {users}: {hint}",
                 dir.display()
             )));
-            told = true;
+            reported = true;
         }
-        if let Some(Wake::Terminate) = stop.wait(COPIES_PATIENCE) {
-            cut_off(mounted, writeback, dir, report)?;
+        if let Some(StopReason::Terminate) = stop.wait(FUSE_SESSION_END_TIMEOUT) {
+            force_disconnect(fuse_mount, writeback, dir, report)?;
             return Ok(Some(users));
         }
     }
@@ -195,67 +226,79 @@ fn end_copies(
 }
 
 /// Aborts a connection that is still in use, after a bounded attempt to save its dirty pages.
-fn cut_off(mounted: &Mounted, writeback: &Writeback, dir: &Path, report: &Reporter) -> Outcome {
+fn force_disconnect(
+    fuse_mount: &FuseMount,
+    writeback: &Writeback,
+    dir: &Path,
+    report: &Reporter,
+) -> EngineResult {
     if let Err(failure) = writeback.flush(FORCED_WRITEBACK_TIMEOUT) {
         report(EngineEvent::Notice(failure.to_string()));
     }
     writeback.stop();
-    mounted.abort().map_err(|err| failed(dir, err))
+    fuse_mount
+        .abort()
+        .map_err(|err| replication_failure(dir, err))
 }
 
-pub(super) fn open_hidden(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
-    hidden_directory(tree).map_err(|why| failed(tree.path(), why))
+pub(super) fn open_meta_dir(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
+    create_meta_dir(tree).map_err(|err| replication_failure(tree.path(), err))
 }
 
-// What a killed engine leaves over its directory, and its removal at the next start.
+// Removal, at the next start, of the mounts that a killed engine left on its directory.
 //
-// Only two kinds of mount are ever taken off: FUSE mounts of our type that no engine answers
-// for, and read-only covers. A cover is known by its shape, which survives everything a record
-// in a file would not: it shows the very directory it lies on, of the same file system, read-only.
+// Only two kinds of mount are ever removed: FUSE mounts of our type whose engine is dead, and
+// read-only covers. A cover is recognised from the mount table rather than from a file, which could
+// be lost: it is a read-only bind mount of the very directory that it covers.
 
-/// Takes off what killed engines left over `dir`, topmost first, and says what it was. Stops at
-/// the first mount that is not ours. An engine that lives is a refusal.
+/// Removes the mounts that killed engines left on `dir`, topmost first, and returns a message for
+/// each. Stops at the first mount that is not ours.
 ///
 /// # Errors
-/// An engine lives, a mount cannot be taken off, or there are more than [`STALE_MOUNTS`].
-pub fn clean(dir: &Path) -> Result<Vec<String>, Failure> {
-    // A path that does not resolve has nothing stale on it; `PrivateTree::open` says what it lacks.
+/// An engine is still alive, a mount cannot be removed, or there are more than [`STALE_MOUNTS`].
+pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
+    // A path that does not resolve has no stale mounts. `PrivateTree::open` reports the problem.
     let Some(dir) = mounts::resolve(dir)
         .ok()
-        .filter(|_| mounts::strange_link(dir).is_none())
+        .filter(|_| mounts::find_untrusted_symlink(dir).is_none())
     else {
         return Ok(Vec::new());
     };
     let mut removed = Vec::new();
     while removed.len() < STALE_MOUNTS {
-        let Some((leftover, mount)) = top(&dir)? else {
+        let Some((leftover, mount)) = topmost_leftover(&dir)? else {
             return Ok(removed);
         };
         if leftover == Leftover::Engine {
-            refuse_living(&dir)?;
+            ensure_engine_is_dead(&dir)?;
         }
         mounts::detach(&dir, mount).map_err(|error| {
-            cannot_clean(
+            cleanup_failure(
                 &dir,
-                format!("{} cannot be taken off ({error})", leftover.words()),
+                format!("failed to unmount {} ({error})", leftover.description()),
             )
         })?;
-        removed.push(format!("took {} off {}", leftover.words(), dir.display()));
+        removed.push(format!(
+            "removed {} from {}",
+            leftover.description(),
+            dir.display()
+        ));
     }
-    Err(cannot_clean(
+    Err(cleanup_failure(
         &dir,
-        format!("more than {STALE_MOUNTS} stale mounts lie on it"),
+        format!("it has more than {STALE_MOUNTS} stale mounts"),
     ))
 }
 
-/// Whether a read-only cover lies on `dir`.
+/// Returns true if a read-only cover is mounted on `dir`.
 pub fn is_covered(dir: &Path) -> bool {
     mounts::resolve(dir).is_ok_and(|dir| matches!(cover_on(&dir), Ok(Some(_))))
 }
 
-/// The mount that is the topmost read-only cover on `dir`, if nothing else is on it.
+/// Returns the mount ID of the topmost mount on `dir` if it is a read-only cover.
 pub(super) fn cover_on(dir: &Path) -> Result<Option<u64>, Failure> {
-    Ok(top(dir)?.and_then(|(leftover, mount)| (leftover == Leftover::Cover).then_some(mount)))
+    Ok(topmost_leftover(dir)?
+        .and_then(|(leftover, mount)| (leftover == Leftover::Cover).then_some(mount)))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -265,7 +308,7 @@ enum Leftover {
 }
 
 impl Leftover {
-    fn words(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             Leftover::Engine => "the mount of an engine that was killed",
             Leftover::Cover => "the read-only cover of an engine that was killed",
@@ -273,95 +316,103 @@ impl Leftover {
     }
 }
 
-/// What of ours is the topmost mount on `dir`, and which mount that is, if it is ours.
-fn top(dir: &Path) -> Result<Option<(Leftover, u64)>, Failure> {
-    let mounts = mounts::listed()?;
+/// Returns the kind and ID of the topmost mount on `dir`, or `None` if it is not ours.
+fn topmost_leftover(dir: &Path) -> Result<Option<(Leftover, u64)>, Failure> {
+    let mounts = mounts::list_or_fail()?;
     let stack =
-        mounts::stack(&mounts, dir).map_err(|error| cannot_clean(dir, error.to_string()))?;
+        mounts::stack(&mounts, dir).map_err(|error| cleanup_failure(dir, error.to_string()))?;
     let Some(top) = stack.last() else {
         return Ok(None);
     };
-    if top.kind == FUSE_KIND {
+    if top.fs_type == FUSE_FS_TYPE {
         return Ok(Some((Leftover::Engine, top.id)));
     }
-    let beneath = mounts.iter().find(|m| m.id == top.parent);
-    let is_cover = |beneath: &&Mount| top.read_only && mounts::shows_same(top, beneath, dir);
-    Ok(beneath.filter(is_cover).map(|_| (Leftover::Cover, top.id)))
+    let parent_mount = mounts.iter().find(|m| m.id == top.parent);
+    let is_cover =
+        |parent_mount: &&Mount| top.read_only && mounts::is_self_bind(top, parent_mount, dir);
+    Ok(parent_mount
+        .filter(is_cover)
+        .map(|_| (Leftover::Cover, top.id)))
 }
 
-/// Whether an engine answers behind the FUSE mount on `dir`. Asked on a thread of its own: a
-/// stopped engine never answers, and the question cannot be taken back.
-fn refuse_living(dir: &Path) -> Result<(), Failure> {
-    let (answer, wait) = mpsc::channel();
+/// Fails if the engine behind the FUSE mount on `dir` is still alive. The probe runs in its own
+/// thread, because a stopped engine never replies and the request cannot be cancelled.
+fn ensure_engine_is_dead(dir: &Path) -> Result<(), Failure> {
+    let (sender, receiver) = mpsc::channel();
     let path: PathBuf = dir.to_path_buf();
     std::thread::Builder::new()
         .name("stale-probe".to_owned())
         .spawn(move || {
-            // Past the kernel's cached attributes, which a dead engine may have left valid.
-            let asked = statx(
+            // Bypass the kernel's cached attributes, which may still be valid after the engine has
+            // died.
+            let result = statx(
                 CWD,
                 &path,
                 AtFlags::STATX_FORCE_SYNC,
                 StatxFlags::BASIC_STATS,
             );
-            let _ = answer.send(asked.map(drop));
+            let _ = sender.send(result.map(drop));
         })
-        .map_err(|error| cannot_clean(dir, error.to_string()))?;
-    let what = format!("cannot use {}", dir.display());
-    match wait.recv_timeout(STALE_PROBE) {
+        .map_err(|error| cleanup_failure(dir, error.to_string()))?;
+    let operation = format!("cannot use {}", dir.display());
+    match receiver.recv_timeout(STALE_PROBE) {
         Ok(Err(rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED)) => Ok(()),
         Ok(_) => Err(Failure::new(
             FailureKind::Refused,
-            what,
-            "another engine has it mounted and answers",
+            operation,
+            "another engine has it mounted and is running",
             "see `understudy status`, and stop that engine first",
         )),
         Err(_) => Err(Failure::new(
             FailureKind::Refused,
-            what,
+            operation,
             format!(
-                "another engine has it mounted and did not answer within {} s",
+                "another engine has it mounted and did not respond within {} s",
                 STALE_PROBE.as_secs()
             ),
-            "end that engine (kill -9 if it is stopped), then start again",
+            "terminate that engine (kill -9 if it is stopped), then start again",
         )),
     }
 }
 
-fn cannot_clean(dir: &Path, why: impl Into<String>) -> Failure {
-    let what = format!("cannot clean up over {}", dir.display());
+fn cleanup_failure(dir: &Path, reason: impl Into<String>) -> Failure {
+    let operation = format!("cannot remove stale mounts from {}", dir.display());
     Failure::new(
         FailureKind::Failed,
-        what,
-        why,
-        format!("take it off by hand: umount -l {}", dir.display()),
+        operation,
+        reason,
+        format!("unmount it manually: umount -l {}", dir.display()),
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::over::ReadOnlyCover;
-    use crate::sys::{in_private_mounts, silent_engine as fuse};
+    use crate::node::mount_guard::ReadOnlyCover;
+    use crate::sys::{in_private_mounts, mount_unresponsive_engine as fuse};
     use rustix::mount::{MountFlags, mount, mount_bind};
     use std::fs;
 
     #[test]
-    fn nothing_there_nothing_done() {
+    fn cleanup_without_mounts_does_nothing() {
         let temp = tempfile::tempdir().unwrap();
-        assert!(clean(temp.path()).unwrap().is_empty());
-        assert!(clean(&temp.path().join("none")).unwrap().is_empty());
+        assert!(remove_stale_mounts(temp.path()).unwrap().is_empty());
+        assert!(
+            remove_stale_mounts(&temp.path().join("none"))
+                .unwrap()
+                .is_empty()
+        );
     }
 
     #[test]
-    fn dead_mounts_and_covers_in_any_stack_are_removed() {
+    fn stacked_dead_mounts_and_covers_are_removed() {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
             fs::write(temp.path().join("data"), "").unwrap();
-            let _ = ReadOnlyCover::put(temp.path()).unwrap();
-            let _ = ReadOnlyCover::put(temp.path()).unwrap();
+            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
             drop(fuse(temp.path()));
-            let removed = clean(temp.path()).unwrap();
+            let removed = remove_stale_mounts(temp.path()).unwrap();
             assert_eq!(removed.len(), 3, "{removed:?}");
             assert!(removed[0].contains("mount of an engine"), "{removed:?}");
             fs::write(temp.path().join("data"), "again").unwrap();
@@ -369,32 +420,32 @@ mod tests {
     }
 
     #[test]
-    fn a_cover_of_a_mount_point_is_removed_and_the_mount_stays() {
+    fn removing_cover_leaves_underlying_mount() {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
             mount("none", temp.path(), "tmpfs", MountFlags::empty(), None).unwrap();
             fs::write(temp.path().join("data"), "").unwrap();
-            let _ = ReadOnlyCover::put(temp.path()).unwrap();
-            assert_eq!(clean(temp.path()).unwrap().len(), 1);
+            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            assert_eq!(remove_stale_mounts(temp.path()).unwrap().len(), 1);
             fs::write(temp.path().join("data"), "again").unwrap();
         });
     }
 
     #[test]
-    fn a_stopped_engine_is_refused() {
+    fn mount_of_stopped_engine_is_refused() {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
             let engine = fuse(temp.path());
-            let failure = clean(temp.path()).unwrap_err();
+            let failure = remove_stale_mounts(temp.path()).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Refused);
-            assert!(failure.why.contains("did not answer"), "{failure}");
+            assert!(failure.reason.contains("did not respond"), "{failure}");
             drop(engine);
-            assert_eq!(clean(temp.path()).unwrap().len(), 1);
+            assert_eq!(remove_stale_mounts(temp.path()).unwrap().len(), 1);
         });
     }
 
     #[test]
-    fn mounts_of_others_stay() {
+    fn foreign_mounts_are_not_removed() {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
             let other = temp.path().join("other");
@@ -404,11 +455,14 @@ mod tests {
             mount_bind(&other, &dir).unwrap();
             rustix::mount::mount_remount(&dir, MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
             assert!(
-                clean(&dir).unwrap().is_empty(),
-                "a read-only bind of another directory"
+                remove_stale_mounts(&dir).unwrap().is_empty(),
+                "a read-only bind mount of another directory must stay"
             );
             mount("none", &dir, "tmpfs", MountFlags::RDONLY, None).unwrap();
-            assert!(clean(&dir).unwrap().is_empty(), "a read-only file system");
+            assert!(
+                remove_stale_mounts(&dir).unwrap().is_empty(),
+                "a read-only file system must stay"
+            );
         });
     }
 }

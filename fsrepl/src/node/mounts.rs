@@ -1,4 +1,4 @@
-//! The mount table as this thread sees it, and which mounts are stacked on a directory.
+//! The mount table of the calling thread, and the stack of mounts on a directory.
 
 use crate::report::{Failure, FailureKind};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
@@ -9,47 +9,48 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-/// Type of our mounts in the mount table.
-pub const FUSE_KIND: &str = "fuse.understudy";
+/// The file system type of an engine's mount in the mount table.
+pub const FUSE_FS_TYPE: &str = "fuse.understudy";
 
-/// One line of mountinfo.
+/// One line of `mountinfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
-    /// Id of this mount.
+    /// The mount ID.
     pub id: u64,
-    /// Id of the mount it is attached to.
+    /// The ID of the parent mount.
     pub parent: u64,
-    /// `major:minor` of the file system.
+    /// The file system's device number, as `major:minor`.
     pub device: String,
-    /// Which directory of the file system is its root.
+    /// The directory within the file system that is the root of this mount.
     pub root: PathBuf,
-    /// Where it is attached.
-    pub point: PathBuf,
-    /// Per-mount options contain `ro`.
+    /// The mount point.
+    pub mount_point: PathBuf,
+    /// True if the per-mount options contain `ro`.
     pub read_only: bool,
-    /// File system type, with subtype (`fuse.understudy`).
-    pub kind: String,
+    /// The file system type, including the subtype (`fuse.understudy`).
+    pub fs_type: String,
 }
 
-/// The mounts of this thread's namespace. (Not `/proc/self`: that is the main thread's.)
+/// Returns the mounts in the calling thread's namespace. `/proc/self` would show the main thread's
+/// instead.
 ///
 /// # Errors
-/// `/proc` cannot be read.
+/// Fails if `/proc` cannot be read.
 pub fn list() -> io::Result<Vec<Mount>> {
     read(Path::new("/proc/thread-self/mountinfo"))
 }
 
-/// The mounts in a mountinfo file.
+/// Parses a `mountinfo` file.
 pub fn read(file: &Path) -> io::Result<Vec<Mount>> {
     let text = std::fs::read(file)?;
     Ok(text
         .split(|&byte| byte == b'\n')
-        .filter_map(parse)
+        .filter_map(parse_line)
         .collect())
 }
 
-/// The same as [`list`], as a failure for operators.
-pub fn listed() -> Result<Vec<Mount>, Failure> {
+/// Like [`list`], with the error converted for the operator.
+pub fn list_or_fail() -> Result<Vec<Mount>, Failure> {
     list().map_err(|error| {
         Failure::new(
             FailureKind::Failed,
@@ -60,36 +61,36 @@ pub fn listed() -> Result<Vec<Mount>, Failure> {
     })
 }
 
-fn parse(line: &[u8]) -> Option<Mount> {
+fn parse_line(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|&byte| byte == b' ');
-    let id = number(fields.next()?)?;
-    let parent = number(fields.next()?)?;
+    let id = parse_number(fields.next()?)?;
+    let parent = parse_number(fields.next()?)?;
     let device = String::from_utf8_lossy(fields.next()?).into_owned();
     let root = unescape(fields.next()?);
-    let point = unescape(fields.next()?);
+    let mount_point = unescape(fields.next()?);
     let read_only = fields
         .next()?
         .split(|&byte| byte == b',')
         .any(|option| option == b"ro");
-    // Optional fields (propagation) end at a lone dash; the type follows it.
+    // The optional propagation fields end with a single dash, which is followed by the type.
     fields.by_ref().find(|field| *field == b"-")?;
-    let kind = String::from_utf8_lossy(fields.next()?).into_owned();
+    let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
     Some(Mount {
         id,
         parent,
         device,
         root,
-        point,
+        mount_point,
         read_only,
-        kind,
+        fs_type,
     })
 }
 
-fn number(field: &[u8]) -> Option<u64> {
+fn parse_number(field: &[u8]) -> Option<u64> {
     std::str::from_utf8(field).ok()?.parse().ok()
 }
 
-/// Undoes the kernel's `\ooo` for blanks, newlines and backslashes.
+/// Decodes the kernel's `\ooo` escapes for spaces, newlines and backslashes.
 pub fn unescape(field: &[u8]) -> PathBuf {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -115,9 +116,9 @@ fn octal(digits: &[u8]) -> Option<u8> {
     })
 }
 
-/// Id of the mount that a look-up of `path` ends in. Asks no file system for attributes, so a
-/// FUSE daemon that hangs or died does not matter.
-pub fn id_of(path: &Path) -> io::Result<u64> {
+/// Returns the ID of the mount to which `path` resolves. No attributes are requested from the file
+/// system, so this works even if a FUSE daemon hangs or has died.
+pub fn mount_id_of(path: &Path) -> io::Result<u64> {
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID)?;
     match StatxFlags::from_bits_retain(found.stx_mask).contains(StatxFlags::MNT_ID) {
         true => Ok(found.stx_mnt_id),
@@ -128,29 +129,31 @@ pub fn id_of(path: &Path) -> io::Result<u64> {
     }
 }
 
-/// The mounts on exactly `dir` that a look-up passes through, lowest first. Found from the parent
-/// directory's mount upwards, so mounts hidden elsewhere in the table do not count, and a dead
-/// mount on `dir` is never asked.
+/// Returns the mounts stacked directly on `dir`, lowest first. The search starts at the parent
+/// directory's mount, so shadowed mounts elsewhere in the table are ignored and a dead mount on
+/// `dir` is never accessed.
 pub fn stack<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<&'a Mount>> {
     let Some(parent) = dir.parent() else {
         return Ok(Vec::new());
     };
-    let mut at = id_of(parent)?;
+    let mut parent_id = mount_id_of(parent)?;
     let mut stack: Vec<&Mount> = Vec::new();
     while let Some(next) = mounts
         .iter()
-        .find(|m| m.parent == at && m.point == dir && m.id != at)
+        .find(|m| m.parent == parent_id && m.mount_point == dir && m.id != parent_id)
     {
-        at = next.id;
+        parent_id = next.id;
         stack.push(next);
     }
     Ok(stack)
 }
 
-/// Takes the mount `id` off `dir`, and no other: by its path alone, whoever comes second would take off what lay beneath, which
-/// may be the disk itself. What is gone already is as good.
+/// Lazily unmounts exactly the mount `id` from `dir`. Succeeds if it is no longer on top.
+///
+/// Unmounting by path could race with another process and remove the mount below, which may be the
+/// data disk itself.
 pub fn detach(dir: &Path, id: u64) -> io::Result<()> {
-    match open_exactly(dir, id)? {
+    match open_if_on_top(dir, id)? {
         Some(top) => Ok(rustix::mount::unmount(
             format!("/proc/self/fd/{}", top.as_raw_fd()),
             UnmountFlags::DETACH,
@@ -159,47 +162,51 @@ pub fn detach(dir: &Path, id: u64) -> io::Result<()> {
     }
 }
 
-/// The root of the mount `id`, if that is what a look-up of `dir` ends in.
-pub fn open_exactly(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>> {
+/// Opens the root of mount `id`. Returns `None` if `dir` does not resolve to that mount.
+pub fn open_if_on_top(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>> {
     let top = rustix::fs::open(
         dir,
         OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
         Mode::empty(),
     )?;
-    Ok((id_of(Path::new(&format!("/proc/self/fd/{}", top.as_raw_fd())))? == id).then_some(top))
+    Ok(
+        (mount_id_of(Path::new(&format!("/proc/self/fd/{}", top.as_raw_fd())))? == id)
+            .then_some(top),
+    )
 }
 
-/// The file system and the directory in it that a look-up of `dir` ends in.
-pub fn place(mounts: &[Mount], dir: &Path) -> io::Result<(String, PathBuf)> {
+/// Returns the device to which `dir` resolves, and the path within that file system.
+pub fn resolve_location(mounts: &[Mount], dir: &Path) -> io::Result<(String, PathBuf)> {
     if let Some(top) = stack(mounts, dir)?.last() {
         return Ok((top.device.clone(), top.root.clone()));
     }
-    let holder = id_of(dir.parent().unwrap_or(dir))?;
+    let containing_id = mount_id_of(dir.parent().unwrap_or(dir))?;
     let found = mounts
         .iter()
-        .find(|mount| mount.id == holder)
-        .and_then(|mount| Some((mount.device.clone(), root_of(mount, dir)?)));
+        .find(|mount| mount.id == containing_id)
+        .and_then(|mount| Some((mount.device.clone(), path_in_fs(mount, dir)?)));
     found.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// Whether `top` shows nothing but the `dir` that lies beneath it.
-pub fn shows_same(top: &Mount, beneath: &Mount, dir: &Path) -> bool {
-    top.device == beneath.device && root_of(beneath, dir).is_some_and(|root| root == top.root)
+/// Returns true if `top` is a bind mount of the same `dir` that `lower` shows.
+pub fn is_self_bind(top: &Mount, lower: &Mount, dir: &Path) -> bool {
+    top.device == lower.device && path_in_fs(lower, dir).is_some_and(|root| root == top.root)
 }
 
-/// The device of the file system that an engine has mounted on `dir`, if one has.
-pub fn replica_on(dir: &Path) -> Option<String> {
+/// Returns the device of the engine's file system on `dir`, or `None` if that is not the top mount.
+pub fn engine_device_on(dir: &Path) -> Option<String> {
     let mounts = list().ok()?;
     stack(&mounts, dir)
         .ok()?
         .last()
-        .filter(|top| top.kind == FUSE_KIND)
+        .filter(|top| top.fs_type == FUSE_FS_TYPE)
         .map(|top| top.device.clone())
 }
 
-/// Where `dir` lies in the file system that `mount` shows: the `root` a bind of it would have.
-pub fn root_of(mount: &Mount, dir: &Path) -> Option<PathBuf> {
-    let below = dir.strip_prefix(&mount.point).ok()?;
+/// Returns the path of `dir` within the file system of `mount`, which is the `root` that a bind
+/// mount of it would have.
+pub fn path_in_fs(mount: &Mount, dir: &Path) -> Option<PathBuf> {
+    let below = dir.strip_prefix(&mount.mount_point).ok()?;
     Some(if below.as_os_str().is_empty() {
         mount.root.clone()
     } else {
@@ -207,17 +214,17 @@ pub fn root_of(mount: &Mount, dir: &Path) -> Option<PathBuf> {
     })
 }
 
-/// `dir` without symbolic links, also when a dead FUSE mount lies on it.
+/// Canonicalises `dir`, even if a dead FUSE mount is on it.
 ///
 /// # Errors
-/// Those of realpath(3), but for what a dead mount on `dir` itself answers.
+/// Those of realpath(3), except the errors that a dead mount on `dir` itself returns.
 pub fn resolve(dir: &Path) -> io::Result<PathBuf> {
     std::fs::canonicalize(dir).or_else(|error| {
-        let gone = matches!(
+        let is_dead_mount = matches!(
             error.raw_os_error(),
             Some(libc::ENOTCONN | libc::EIO | libc::ECONNABORTED)
         );
-        match (gone, dir.parent(), dir.file_name()) {
+        match (is_dead_mount, dir.parent(), dir.file_name()) {
             (true, Some(parent), Some(name)) => {
                 let parent = if parent.as_os_str().is_empty() {
                     Path::new(".")
@@ -231,50 +238,53 @@ pub fn resolve(dir: &Path) -> io::Result<PathBuf> {
     })
 }
 
-/// The first symbolic link on the way to `dir` that belongs neither to root nor to this user. Who owns a directory above the replicated one
-/// (an application's user does, as distributions make them) would lead root with it wherever he likes.
-pub fn strange_link(dir: &Path) -> Option<PathBuf> {
-    let mut at = std::path::absolute(dir).ok()?;
-    let mut left = Vec::new();
-    // The last parts first; a link's target takes its place.
+/// Returns the first symbolic link in the path to `dir` that is owned by neither root nor the
+/// current user.
+///
+/// Distributions often give the application's user a parent of the replicated directory. That user
+/// could use such a link to make root write anywhere.
+pub fn find_untrusted_symlink(dir: &Path) -> Option<PathBuf> {
+    let mut resolved = std::path::absolute(dir).ok()?;
+    let mut remaining = Vec::new();
+    // The components are kept on a stack, so that a link's target can replace the link.
     let parts = |path: &Path| {
         path.components()
             .rev()
             .map(|part| part.as_os_str().to_owned())
             .collect::<Vec<_>>()
     };
-    left.extend(parts(&at));
+    remaining.extend(parts(&resolved));
     let mut links = 0;
-    at.clear();
-    while let Some(part) = left.pop() {
+    resolved.clear();
+    while let Some(part) = remaining.pop() {
         if part == ".." {
-            at.pop();
+            resolved.pop();
             continue;
         }
-        let next = at.join(&part);
-        // What is known will do: an engine that is mounted there and stopped never answers.
+        let next = resolved.join(&part);
+        // Use cached attributes, because a stopped engine that is mounted here would never reply.
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
         let found = statx(CWD, &next, flags, StatxFlags::TYPE | StatxFlags::UID).ok()?;
         if FileType::from_raw_mode(found.stx_mode.into()) != FileType::Symlink {
-            at = next;
+            resolved = next;
             continue;
         }
         links += 1;
         if found.stx_uid != 0 && found.stx_uid != rustix::process::geteuid().as_raw()
-            || links > LINKS
+            || links > MAX_SYMLINKS
         {
             return Some(next);
         }
-        left.extend(parts(&std::fs::read_link(&next).ok()?));
+        remaining.extend(parts(&std::fs::read_link(&next).ok()?));
     }
     None
 }
 
-/// As many as the kernel follows.
-const LINKS: u32 = 40;
+/// The kernel's limit on symbolic links in one path.
+const MAX_SYMLINKS: u32 = 40;
 
-/// Whether `path` is `dir` or below it.
-pub fn within(path: &[u8], dir: &Path) -> bool {
+/// Returns true if `path` is `dir` or below it.
+pub fn is_within(path: &[u8], dir: &Path) -> bool {
     let dir = dir.as_os_str().as_bytes();
     match path.strip_prefix(dir) {
         Some(rest) => rest.is_empty() || rest[0] == b'/' || dir == b"/",
@@ -287,41 +297,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_with_and_without_optional_fields_and_escapes() {
-        let mount = parse(
+    fn parses_optional_fields_and_escapes() {
+        let mount = parse_line(
             b"36 35 98:0 /mnt1 /a\\040b\\134 ro,noatime shared:1 master:2 - fuse.understudy src rw",
         )
         .unwrap();
         assert_eq!((mount.id, mount.parent, mount.read_only), (36, 35, true));
-        assert_eq!(mount.point, Path::new("/a b\\"));
+        assert_eq!(mount.mount_point, Path::new("/a b\\"));
         assert_eq!(
-            (mount.root.as_path(), mount.kind.as_str()),
+            (mount.root.as_path(), mount.fs_type.as_str()),
             (Path::new("/mnt1"), "fuse.understudy")
         );
-        let plain = parse(b"1 0 0:1 / / rw - tmpfs none rw").unwrap();
+        let plain = parse_line(b"1 0 0:1 / / rw - tmpfs none rw").unwrap();
         assert!(!plain.read_only);
-        assert_eq!(parse(b"1 0 0:1"), None);
+        assert_eq!(parse_line(b"1 0 0:1"), None);
     }
 
     #[test]
-    fn prefixes_end_at_a_component() {
-        assert!(within(b"/a/b", Path::new("/a")));
-        assert!(within(b"/a", Path::new("/a")));
-        assert!(!within(b"/ab", Path::new("/a")));
-        assert!(within(b"/x", Path::new("/")));
+    fn prefix_match_respects_component_boundaries() {
+        assert!(is_within(b"/a/b", Path::new("/a")));
+        assert!(is_within(b"/a", Path::new("/a")));
+        assert!(!is_within(b"/ab", Path::new("/a")));
+        assert!(is_within(b"/x", Path::new("/")));
     }
 
     #[test]
-    fn the_root_of_a_bind() {
-        let mount = parse(b"1 0 0:1 /vol /mnt rw - ext4 none rw").unwrap();
+    fn bind_root_is_relative_to_the_file_system() {
+        let mount = parse_line(b"1 0 0:1 /vol /mnt rw - ext4 none rw").unwrap();
         assert_eq!(
-            root_of(&mount, Path::new("/mnt/d")).unwrap(),
+            path_in_fs(&mount, Path::new("/mnt/d")).unwrap(),
             Path::new("/vol/d")
         );
         assert_eq!(
-            root_of(&mount, Path::new("/mnt")).unwrap(),
+            path_in_fs(&mount, Path::new("/mnt")).unwrap(),
             Path::new("/vol")
         );
-        assert_eq!(root_of(&mount, Path::new("/other")), None);
+        assert_eq!(path_in_fs(&mount, Path::new("/other")), None);
     }
 }

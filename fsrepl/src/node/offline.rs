@@ -1,13 +1,14 @@
-//! A replica that no engine runs on: the cluster reads and changes what it is.
+//! Access to a replica while no engine is running, which lets the cluster read and change its
+//! identity.
 
 use super::admission::has_data;
-use super::change::Change;
+use super::change::IdentityChange;
 use super::mount;
 use super::private::PrivateTree;
 use super::registry::Registry;
+use crate::conflict_copy::{self, copy};
 use crate::faults::step;
-use crate::identity::{self, HIDDEN, Identity, boot_id};
-use crate::kept::{self, copy};
+use crate::identity::{self, Identity, META_DIR, boot_id};
 use crate::objects::trees::remove_tree;
 use crate::report::{Failure, FailureKind};
 use rustix::fs::{AtFlags, fsync, renameat, statat};
@@ -20,45 +21,45 @@ use std::sync::atomic::AtomicBool;
 /// The name of the identity file while the directory is being released.
 const RELEASED: &str = "released";
 
-/// The replica as it lies there.
+/// A replica without a running engine.
 #[derive(Debug)]
-pub struct Offline {
+pub struct OfflineReplica {
     tree: PrivateTree,
     identity: Option<Identity>,
 }
 
-impl Offline {
-    /// Opens the replica in `dir`: what killed engines left over it is taken off first. Refused while an engine answers, and
-    /// when a replica should be there and its disk is not mounted.
+impl OfflineReplica {
+    /// Opens the replica in `dir`, after removing any mounts that killed engines left on it.
     ///
     /// # Errors
-    /// Beside these refusals: the directory or its identity cannot be read.
-    pub fn open(dir: &Path, state: &Path) -> Result<Offline, Failure> {
-        let offline = Offline::load(dir)?;
+    /// Fails if an engine is running, if a registered replica is missing because its disk is not
+    /// mounted, or if the directory or its identity cannot be read.
+    pub fn open(dir: &Path, state: &Path) -> Result<OfflineReplica, Failure> {
+        let offline = OfflineReplica::load(dir)?;
         offline.check_registry(state)?;
         Ok(offline)
     }
 
-    /// Like [`Offline::open`], but also opens a directory whose release was interrupted.
+    /// Like [`OfflineReplica::open`], but also opens a directory whose release was interrupted.
     ///
     /// # Errors
-    /// As for [`Offline::open`].
-    pub fn open_for_release(dir: &Path, state: &Path) -> Result<Offline, Failure> {
-        let offline = Offline::load(dir)?;
-        let released = format!("{HIDDEN}/{RELEASED}");
+    /// As for [`OfflineReplica::open`].
+    pub fn open_for_release(dir: &Path, state: &Path) -> Result<OfflineReplica, Failure> {
+        let offline = OfflineReplica::load(dir)?;
+        let released = format!("{META_DIR}/{RELEASED}");
         if statat(&offline.tree, released, AtFlags::SYMLINK_NOFOLLOW).is_err() {
             offline.check_registry(state)?;
         }
         Ok(offline)
     }
 
-    fn load(dir: &Path) -> Result<Offline, Failure> {
-        for removed in mount::clean(dir)? {
+    fn load(dir: &Path) -> Result<OfflineReplica, Failure> {
+        for removed in mount::remove_stale_mounts(dir)? {
             tracing::debug!("{removed}");
         }
         let tree = PrivateTree::open(dir)?;
         let identity = Identity::load(&tree)?;
-        Ok(Offline { tree, identity })
+        Ok(OfflineReplica { tree, identity })
     }
 
     fn check_registry(&self, state: &Path) -> Result<(), Failure> {
@@ -66,12 +67,12 @@ impl Offline {
         Registry::new(state).check(self.tree.path(), set)
     }
 
-    /// What it is; none: no replica.
+    /// Returns the identity, or `None` if the directory is not a replica.
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
 
-    /// Whether the directory holds anything that an application could miss.
+    /// Returns true if the directory contains application data, or cannot be read.
     pub fn has_data(&self) -> bool {
         use std::os::unix::ffi::OsStrExt;
         let Ok(entries) = std::fs::read_dir(self.tree.path()) else {
@@ -86,98 +87,101 @@ impl Offline {
     }
 
     pub(super) fn store(&mut self, change: impl FnOnce(&mut Identity)) -> Result<(), Failure> {
-        let Some(present) = &self.identity else {
+        let Some(current) = &self.identity else {
             return Err(Failure::new(
                 FailureKind::Refused,
                 "cannot record a change",
-                "the directory is no replica yet",
+                "the directory is not a replica yet",
                 "",
             ));
         };
-        let mut next = present.clone();
+        let mut next = current.clone();
         change(&mut next);
         next.store(&self.tree)?;
         self.identity = Some(next);
         Ok(())
     }
 
-    /// Records a change; gives what the replica is now.
+    /// Durably records `change` and returns the new identity.
     ///
     /// # Errors
-    /// It is no replica, the change was meant for another session or generation, or the disk does not take it.
-    pub fn change(&mut self, change: &Change) -> Result<&Identity, Failure> {
-        let Some(present) = &self.identity else {
+    /// Fails if the directory is not a replica, if the change refers to another session or
+    /// generation, or if the identity cannot be written.
+    pub fn record_change(&mut self, change: &IdentityChange) -> Result<&Identity, Failure> {
+        let Some(current) = &self.identity else {
             return Err(Failure::new(
                 FailureKind::Refused,
                 "cannot record a change",
-                "the directory is no replica yet",
+                "the directory is not a replica yet",
                 "",
             ));
         };
-        if !change.fits(present) {
-            return Err(super::answers::stale_change(
-                "it was meant for another session or generation",
+        if !change.applies_to(current) {
+            return Err(super::handlers::stale_change(
+                "it refers to another session or generation",
             ));
         }
-        let mut next = present.clone();
+        let mut next = current.clone();
         change.apply(&mut next);
         next.store(&self.tree)?;
         Ok(self.identity.insert(next))
     }
 
-    /// Makes the directory a plain one again, for good: nothing of ours is over it or in it any more, and it is forgotten.
+    /// Permanently turns the replica back into a plain directory, by removing its metadata and its
+    /// registry record.
     ///
-    /// The identity is revoked first. If it outlived an interrupted release, whatever is written to
-    /// the plain directory afterwards would pass for an outdated copy and be overwritten. The record
-    /// in the state directory is removed late, so that the command can be repeated.
+    /// The identity is revoked first. If it outlived an interrupted release, anything written to
+    /// the plain directory afterwards would pass for an outdated copy and be overwritten. The
+    /// record in the state directory is removed late, so that the command can be repeated.
     ///
     /// # Errors
-    /// Something of ours cannot be removed. The application's files are untouched.
+    /// Fails if the metadata cannot be removed. The application's files are untouched.
     pub fn release(self, state: &Path) -> Result<(), Failure> {
         let failed = |error: Errno| {
-            let what = format!(
+            let operation = format!(
                 "cannot make {} a plain directory again",
                 self.tree.path().display()
             );
             Failure::new(
                 FailureKind::Failed,
-                what,
+                operation,
                 error.to_string(),
-                "your files are untouched: say it again, or remove .understudy in it",
+                "your files are untouched: repeat the command, or remove .understudy from the directory",
             )
         };
         let root = self
             .tree
             .duplicate()
             .map_err(|error| failed(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
-        let name = CString::new(HIDDEN).expect("a constant without a zero byte");
-        let never = AtomicBool::new(false);
-        let hidden = copy::directory(root.as_fd(), &name).map_err(failed)?;
+        let name = CString::new(META_DIR).expect("the constant contains no NUL");
+        let never_cancel = AtomicBool::new(false);
+        let meta_dir = copy::open_directory(root.as_fd(), &name).map_err(failed)?;
         step("release-revoke").map_err(failed)?;
         if self.identity.is_some() {
-            renameat(&hidden, identity::FILE, &hidden, RELEASED).map_err(failed)?;
+            renameat(&meta_dir, identity::FILE, &meta_dir, RELEASED).map_err(failed)?;
         }
         step("release-flush")
-            .and_then(|()| fsync(&hidden))
+            .and_then(|()| fsync(&meta_dir))
             .map_err(failed)?;
-        kept::remove_all(&hidden)
+        conflict_copy::remove_all(&meta_dir)
             .map_err(|err| failed(Errno::from_io_error(&err).unwrap_or(Errno::IO)))?;
-        for inner in copy::names(hidden.as_fd()).map_err(failed)? {
+        for inner in copy::list_names(meta_dir.as_fd()).map_err(failed)? {
             if inner.as_bytes() != RELEASED.as_bytes() {
-                remove_tree(&hidden, &inner, &never).map_err(failed)?;
+                remove_tree(&meta_dir, &inner, &never_cancel).map_err(failed)?;
             }
         }
         step("release-forget")
-            .and_then(|()| fsync(&hidden))
+            .and_then(|()| fsync(&meta_dir))
             .map_err(failed)?;
-        Registry::new(state).forget(self.tree.path())?;
-        remove_tree(&root, &name, &never)
+        Registry::new(state).unregister(self.tree.path())?;
+        remove_tree(&root, &name, &never_cancel)
             .and_then(|()| fsync(&root))
             .map_err(failed)
     }
 }
 
-/// The boot of today, to be compared with [`Identity::boot_id`].
-pub fn boot_now() -> String {
+/// Returns the current boot ID, for comparison with [`Identity::boot_id`]. It is empty if it cannot
+/// be read.
+pub fn current_boot_id() -> String {
     boot_id().unwrap_or_default()
 }

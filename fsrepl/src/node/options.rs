@@ -1,4 +1,4 @@
-//! What an engine is started with.
+//! The options with which an engine is started.
 
 use crate::arbiter::Arbiter;
 pub use crate::replica::Ack;
@@ -12,92 +12,94 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Where this node keeps what does not belong to the data.
+/// The directories for this node's state outside the replicated data.
 #[derive(Clone, Debug)]
-pub struct Places {
-    /// Survives reboots (`/var/lib/understudy`): which replicas this node has.
+pub struct RuntimeDirs {
+    /// The persistent state directory (`/var/lib/understudy`), which records this node's replicas.
     pub state: PathBuf,
-    /// Does not (`/run/understudy`): control sockets.
+    /// The volatile run directory (`/run/understudy`), which contains the control sockets.
     pub run: PathBuf,
 }
 
-impl Places {
-    /// Where a mount goes that somebody puts over the directory of the engine `name`; a number is added.
-    pub(super) fn aside(&self, name: &str) -> PathBuf {
+impl RuntimeDirs {
+    /// Returns the path to which foreign mounts over the directory of engine `name` are moved. A
+    /// number is appended.
+    pub(super) fn relocation_path(&self, name: &str) -> PathBuf {
         self.run.join(format!("{name}.aside"))
     }
 }
 
-/// How a primary in a cluster reaches its secondary: by any of several networks, through the port that all modules share.
+/// Connects a clustered primary to its secondary, over any of several networks and through the port
+/// that all modules share.
 pub trait Dial: Send + Sync + std::fmt::Debug {
-    /// A fresh connection to the secondary's engine.
+    /// Opens a new connection to the secondary's engine.
     fn dial(&self) -> io::Result<TcpStream>;
 
-    /// The secondary, for sentences.
+    /// Returns the secondary's name for messages.
     fn peer(&self) -> String;
 }
 
-/// A primary that a cluster has decided on.
+/// The cluster's decision to make this node primary.
 #[derive(Clone, Debug)]
-pub struct Begin {
+pub struct Promotion {
     /// The generation that was granted.
     pub generation: Uuid,
-    /// Generations that were claimed and given up for it.
+    /// Generations that were claimed and then abandoned in favour of this one.
     pub superseded: Vec<Uuid>,
-    /// The data may be outdated or half a copy: an operator has accepted that.
+    /// True if an operator has accepted that the data may be outdated or inconsistent.
     pub accepted: bool,
 }
 
-/// What an engine is told by a cluster; none of it for a pair that an operator runs by hand.
+/// The options that only a cluster supplies. A manually operated pair has none of them.
 #[derive(Clone, Debug)]
-pub struct Clustered {
-    /// Who may go on without the other.
+pub struct ClusterOptions {
+    /// Decides whether this node may continue without its peer.
     pub arbiter: Arc<dyn Arbiter>,
-    /// The way to the secondary.
+    /// Connects to the secondary.
     pub dial: Arc<dyn Dial>,
-    /// What begins with this start.
-    pub begin: Begin,
-    /// With the module's other directories.
+    /// The generation that begins with this start.
+    pub promotion: Promotion,
+    /// The write order shared with the module's other directories.
     pub write_order: WriteOrder,
 }
 
-/// Start of a primary.
+/// The options of a primary.
 #[derive(Clone, Debug)]
 pub struct MountOptions {
-    /// The directory to replicate; mounted over itself.
+    /// The directory to replicate. The replica is mounted over it.
     pub dir: PathBuf,
-    /// The secondary; `None` only with `passthrough`.
+    /// The secondary's address. `None` with `passthrough`, and in a cluster.
     pub to: Option<SocketAddr>,
-    /// Keys, or none.
+    /// The keys, or no authentication.
     pub auth: crate::wire::keys::Auth,
-    /// Name of the replica for `status` and `sync`.
+    /// The replica's name for `status` and `sync`.
     pub name: String,
-    /// When a write is acknowledged.
+    /// The point at which a write is acknowledged.
     pub ack: Ack,
-    /// Start without a reachable secondary.
+    /// Whether to start without a reachable secondary.
     pub alone: bool,
-    /// Anchored patterns of paths that stay local.
+    /// Anchored patterns of the paths that are not replicated.
     pub exclude: Vec<String>,
-    /// Hold `/dev/cpu_dma_latency` at 0 while replicating.
+    /// Whether to hold `/dev/cpu_dma_latency` at 0 while replicating.
     pub low_latency: bool,
     /// The preferred transport for the replication stream.
     pub transport: Transport,
-    /// Idmapped mounts may be made of it.
+    /// Whether idmapped mounts of the directory are allowed.
     pub idmap: bool,
-    /// Silence after which the secondary counts as lost.
+    /// The time without traffic after which the secondary counts as lost.
     pub peer_timeout: Duration,
-    /// Most bytes that a resync sends in a second; 0 for no limit.
+    /// The maximum resync rate in bytes per second. 0 means unlimited.
     pub resync_max_rate: u64,
-    /// The same FUSE layer with neither replication nor activity log, for measurements.
+    /// Whether to run only the FUSE layer, without replication or activity log, for measurements.
     pub passthrough: bool,
-    /// State and run directories.
-    pub places: Places,
-    /// Started by a cluster.
-    pub clustered: Option<Clustered>,
+    /// The state and run directories.
+    pub dirs: RuntimeDirs,
+    /// The cluster's options, if a cluster started this engine.
+    pub clustered: Option<ClusterOptions>,
 }
 
 impl MountOptions {
-    /// The secondary, for sentences.
+    /// Returns the secondary's name or address for messages.
     pub fn peer(&self) -> Option<String> {
         self.clustered
             .as_ref()
@@ -106,40 +108,41 @@ impl MountOptions {
     }
 }
 
-/// Where a secondary takes connections.
+/// The source of a secondary's connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Listen {
-    /// Here.
+    /// The secondary listens on this address.
     Address(SocketAddr),
-    /// From the cluster's daemon, which hands them over. Strangers never push out a connection from one of these addresses.
-    Handed(Vec<IpAddr>),
+    /// The cluster's daemon hands connections over. Unauthenticated clients never displace a
+    /// connection from one of these addresses.
+    FromDaemon(Vec<IpAddr>),
 }
 
-/// Start of a secondary.
+/// The options of a secondary.
 #[derive(Clone, Debug)]
 pub struct ReceiveOptions {
     /// The directory that becomes the replica.
     pub dir: PathBuf,
-    /// Where the primary connects to.
+    /// The source of the primary's connections.
     pub listen: Listen,
-    /// Keys, or none.
+    /// The keys, or no authentication.
     pub auth: crate::wire::keys::Auth,
-    /// Name of the replica for `status`.
+    /// The replica's name for `status`.
     pub name: String,
-    /// Give up data in `dir` that is no replica of the sender's.
+    /// Whether data in `dir` that is unrelated to the primary's may be replaced.
     pub discard_local: bool,
     /// The preferred transport for the replication stream.
     pub transport: Transport,
-    /// Silence after which the primary counts as lost.
+    /// The time without traffic after which the primary counts as lost.
     pub peer_timeout: Duration,
-    /// Bytes that the last consistent state may take while a resync runs; 0 for none of it, `None` for the usual part of
-    /// what is free.
-    pub keep_budget: Option<u64>,
-    /// With the other directories of its module.
+    /// The maximum size of the pre-resync snapshot in bytes. 0 disables the snapshot, and `None`
+    /// selects the default share of the free space.
+    pub snapshot_budget: Option<u64>,
+    /// The write order shared with the module's other directories.
     pub write_order: WriteOrder,
-    /// State and run directories.
-    pub places: Places,
+    /// The state and run directories.
+    pub dirs: RuntimeDirs,
 }
 
-/// What both engines end with.
-pub type Outcome = Result<(), Failure>;
+/// The result of running an engine.
+pub type EngineResult = Result<(), Failure>;

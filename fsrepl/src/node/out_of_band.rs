@@ -7,15 +7,15 @@
 //! object that the primary cannot show to be unmodified (ADR 67).
 
 use super::admission::has_data;
+use super::ctime_scan;
 use super::markers::{Marker, Span};
-use super::underneath;
-use crate::activity_log::{ActivityLog, Aspect, DirtySet, MarkKey};
-use crate::apply::HIDDEN;
-use crate::id::{ObjectId, Stamp};
+use crate::activity_log::{ActivityLog, Aspect, DirtySet, RegionKey};
+use crate::apply::META_DIR;
+use crate::id::{ObjectId, Timestamp};
 use crate::limits::{OUT_OF_BAND_GRACE, OUT_OF_BAND_RANGES};
-use crate::objects::trees::names_in;
+use crate::objects::trees::list_names;
 use crate::objects::{Kind, Objects, credentials};
-use crate::op::{Query, Question, Said};
+use crate::op::{Query, QueryRequest, QueryResult};
 use crate::resync::{BulkChannel, Progress};
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
@@ -33,24 +33,24 @@ use std::time::{Duration, Instant};
 /// If the peer is empty too, this has no effect.
 pub(super) fn check_emptied(
     root: &OwnedFd,
-    hidden: &OwnedFd,
+    meta_dir: &OwnedFd,
     activity_log: &ActivityLog,
 ) -> io::Result<()> {
-    if has_data(names_in(root)?.iter().map(|name| name.as_bytes())) {
+    if has_data(list_names(root)?.iter().map(|name| name.as_bytes())) {
         return Ok(());
     }
-    let earlier = Marker::Modified.list(hidden)?;
-    let span = underneath::until_now(hidden)?;
-    Marker::Modified.add(hidden, &[span])?;
+    let earlier = Marker::Modified.list(meta_dir)?;
+    let span = ctime_scan::until_now(meta_dir)?;
+    Marker::Modified.add(meta_dir, &[span])?;
     // The new period contains the others, which would pile up in a crash loop.
     let earlier: Vec<Span> = earlier.into_iter().filter(|old| *old != span).collect();
-    Marker::Modified.remove(hidden, &earlier);
-    activity_log.adopt(keys_of(ObjectId::ROOT, Kind::Directory).into_iter())
+    Marker::Modified.remove(meta_dir, &earlier);
+    activity_log.merge_peer_regions(regions_of(ObjectId::ROOT, Kind::Directory).into_iter())
 }
 
 /// The primary's knowledge of out-of-band modifications to its own tree.
 pub(super) struct OutOfBand {
-    hidden: OwnedFd,
+    meta_dir: OwnedFd,
     is_scanning: AtomicBool,
     /// The periods that the scan looks for.
     unscanned: Vec<Span>,
@@ -61,17 +61,18 @@ pub(super) struct OutOfBand {
 impl OutOfBand {
     /// Loads the markers of earlier runs. If `unscanned` is not empty, the caller must call
     /// [`OutOfBand::scan`].
-    pub(super) fn open(hidden: &OwnedFd, unscanned: &[Span]) -> io::Result<OutOfBand> {
+    pub(super) fn open(meta_dir: &OwnedFd, unscanned: &[Span]) -> io::Result<OutOfBand> {
         Ok(OutOfBand {
-            hidden: hidden.try_clone()?,
+            meta_dir: meta_dir.try_clone()?,
             is_scanning: AtomicBool::new(!unscanned.is_empty()),
             unscanned: unscanned.to_vec(),
-            modified: Mutex::new(Marker::Modified.list(hidden)?),
+            modified: Mutex::new(Marker::Modified.list(meta_dir)?),
         })
     }
 
     /// Marks the objects that were modified in `spans` as dirty. Calls `disconnect` at the first
-    /// finding, to stop a resync that is not protected yet, and again to replicate the marks.
+    /// finding, to stop a resync that is not protected yet, and again to replicate the dirty
+    /// regions.
     ///
     /// The scan is repeated at the next start unless all of its results are durable.
     pub(super) fn scan(
@@ -83,14 +84,15 @@ impl OutOfBand {
         disconnect: impl Fn(),
     ) {
         let (mut keys, mut recorded) = (Vec::new(), Ok(()));
-        let found = underneath::look(objects, spans, stop, |id, kind| {
+        let found = ctime_scan::scan(objects, spans, stop, |id, kind| {
             if keys.is_empty() {
                 recorded = self.require_copy(spans);
                 disconnect();
             }
-            keys.extend(keys_of(id, kind));
+            keys.extend(regions_of(id, kind));
         });
-        // Marked at the end, because a checkpoint during a long scan would clear earlier marks.
+        // Mark them at the end, because a checkpoint during a long scan would clear earlier
+        // regions.
         let outcome = recorded
             .and_then(|()| activity_log.begin().mark_keys(keys.iter().copied()))
             .and(found.map_err(io::Error::from));
@@ -105,7 +107,7 @@ impl OutOfBand {
                     );
                 }
                 if !stop.load(SeqCst) {
-                    Marker::Unscanned.remove(&self.hidden, spans);
+                    Marker::Unscanned.remove(&self.meta_dir, spans);
                 }
             }
             Err(err) => {
@@ -126,7 +128,7 @@ impl OutOfBand {
 
     fn require_copy(&self, spans: &[Span]) -> io::Result<()> {
         self.modified.lock().extend(spans);
-        Ok(Marker::Modified.add(&self.hidden, spans)?)
+        Ok(Marker::Modified.add(&self.meta_dir, spans)?)
     }
 
     /// Returns true if the scan is still running and a resync of `dirty` would replicate a
@@ -173,23 +175,23 @@ impl OutOfBand {
         };
         let unmodified = unmodified_since(objects, since, progress)
             .map_err(|err| format!("failed to read the primary's directory: {err}"))?;
-        let question = Question::PreserveModified {
+        let query = QueryRequest::PreserveModified {
             request,
             unmodified,
         };
         bulk.send(
             &Query {
                 number: 0,
-                question,
+                request: query,
             },
             0,
         )?;
-        match bulk.receive()?.said {
-            Said::PreservedModified(outcome) => outcome?,
+        match bulk.receive()?.result {
+            QueryResult::PreservedModified(outcome) => outcome?,
             _ => return Err("the secondary sent an unexpected response".into()),
         }
         self.modified.lock().retain(|span| !spans.contains(span));
-        Marker::Modified.remove(&self.hidden, &spans);
+        Marker::Modified.remove(&self.meta_dir, &spans);
         Ok(())
     }
 }
@@ -200,10 +202,10 @@ pub(super) fn is_any_modified(objects: &Objects, dirty: &DirtySet, spans: &[Span
     let is_in_spans = |stat: &Stat| {
         spans
             .iter()
-            .any(|span| span.contains(underneath::ctime(stat)))
+            .any(|span| span.contains(ctime_scan::ctime(stat)))
     };
     let check = |id, kind| -> io::Result<bool> {
-        let object = match objects.for_reading(id) {
+        let object = match objects.open_for_reading(id) {
             // A deletion shows in the ctime of the parent directory.
             Err(Errno::STALE | Errno::NOENT) => return Ok(false),
             other => other?,
@@ -212,8 +214,8 @@ pub(super) fn is_any_modified(objects: &Objects, dirty: &DirtySet, spans: &[Span
         if kind == Kind::Directory {
             // Recently created objects have no ID on a returning secondary. The resync finds them
             // by name, below a dirty directory.
-            crate::kept::walk(object.as_fd(), |dir, name, path| {
-                if is_modified || id == ObjectId::ROOT && path == Path::new(HIDDEN) {
+            crate::conflict_copy::walk(object.as_fd(), |dir, name, path| {
+                if is_modified || id == ObjectId::ROOT && path == Path::new(META_DIR) {
                     return Ok(false);
                 }
                 let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -221,7 +223,7 @@ pub(super) fn is_any_modified(objects: &Objects, dirty: &DirtySet, spans: &[Span
                     other => other?,
                 };
                 is_modified = is_in_spans(&stat);
-                let is_directory = Kind::of(stat.st_mode) == Kind::Directory;
+                let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
                 Ok(is_directory && objects.table.by_inode(stat.st_ino).is_none())
             })?;
         }
@@ -234,33 +236,33 @@ pub(super) fn is_any_modified(objects: &Objects, dirty: &DirtySet, spans: &[Span
             .any(|(id, kind)| check(id, kind).unwrap_or(true))
 }
 
-/// Returns the marks that make a resync compare all of an object.
-pub(super) fn keys_of(id: ObjectId, kind: Kind) -> [MarkKey; 2] {
+/// Returns the regions that make a resync compare all of an object.
+pub(super) fn regions_of(id: ObjectId, kind: Kind) -> [RegionKey; 2] {
     let body = match kind {
         Kind::Directory => Aspect::Entries,
         _ => Aspect::Content,
     };
-    [body, Aspect::Attrs].map(|aspect| MarkKey::object(aspect, id))
+    [body, Aspect::Attrs].map(|aspect| RegionKey::object(aspect, id))
 }
 
 /// Returns the objects in the tree whose ctime is not later than `since`, as ranges of IDs.
 fn unmodified_since(
     objects: &Objects,
-    since: Stamp,
+    since: Timestamp,
     progress: &Progress,
 ) -> io::Result<Vec<(ObjectId, ObjectId)>> {
     credentials::as_root();
     let mut ids = Vec::new();
-    let walked = crate::kept::walk(objects.root(), |dir, name, path| {
+    let walked = crate::conflict_copy::walk(objects.root(), |dir, name, path| {
         progress.steps.fetch_add(1, Relaxed);
         let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => return Ok(false),
             other => other?,
         };
-        if underneath::ctime(&stat) <= since {
+        if ctime_scan::ctime(&stat) <= since {
             ids.extend(objects.table.by_inode(stat.st_ino));
         }
-        Ok(Kind::of(stat.st_mode) == Kind::Directory && path != Path::new(HIDDEN))
+        Ok(Kind::from_mode(stat.st_mode) == Kind::Directory && path != Path::new(META_DIR))
     });
     match walked {
         // The application removed a directory during the walk. The secondary then copies more

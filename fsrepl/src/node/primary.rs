@@ -1,29 +1,29 @@
-//! The primary: from the command line to a mounted, replicated directory, and back.
+//! The lifecycle of a primary: startup, mounting the replicated directory, and shutdown.
 
 use super::identity::{Activity, Cache, Identity, Side, boot_id};
-use super::mount::{failed, open_hidden, take_over, unmount, volume};
-use super::options::{MountOptions, Outcome};
+use super::mount::{open_meta_dir, open_replicated_dir, replication_failure, take_over, unmount};
+use super::mount_guard::{MountGuard, MountRepair, ReadOnlyCover};
+use super::options::{EngineResult, MountOptions};
 use super::out_of_band::{self, OutOfBand};
-use super::over::{Mended, Over, ReadOnlyCover};
 use super::private::PrivateTree;
 use super::privilege::LowLatency;
 use super::registry::Registry;
 use super::status::StatusCell;
-use super::stop::{StopSignal, Wake};
-use super::supervise::{self, First, Shared};
+use super::stop::{StopReason, StopSignal};
+use super::supervise::{self, FirstContact, PrimaryShared};
 use super::writeback::Writeback;
-use super::{answers, control, privilege, underneath};
+use super::{control, ctime_scan, handlers, privilege};
 use crate::activity_log::{self, ActivityLog, DirtySet};
 use crate::apply::ReplicationSink;
 use crate::arbiter::AlwaysConsents;
 use crate::event_flag::EventFlag;
-use crate::fuse::{self, Mounted};
+use crate::fuse::{self, FuseMount};
 use crate::id::ObjectId;
-use crate::limits::{IDS_SKIPPED, LAZY_TIMES, LEAVE_TIMEOUT, MOUNT_LOOK};
+use crate::limits::{IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL};
 use crate::objects::{Kind, Objects};
 use crate::op::kind;
 use crate::replica::primary::{Mode, Primary};
-use crate::report::{Data, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
+use crate::report::{DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
 use crossbeam::channel::bounded;
 use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
@@ -33,35 +33,35 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Runs a primary until it is told to end.
-pub fn run(options: MountOptions, report: Reporter) -> Outcome {
+/// Runs a primary until it is asked to stop.
+pub fn run(options: MountOptions, report: Reporter) -> EngineResult {
     let tree = take_over(&options.dir, &report)?;
-    let stop = StopSignal::listen().map_err(|why| failed(&options.dir, why))?;
-    if let Err(why) = privilege::drop_sys_resource() {
-        tracing::warn!(%why, "quotas and reserved blocks are not held: the capability could not be dropped");
+    let stop = StopSignal::listen().map_err(|err| replication_failure(&options.dir, err))?;
+    if let Err(err) = privilege::drop_sys_resource() {
+        tracing::warn!(%err, "failed to drop CAP_SYS_RESOURCE: quotas and reserved blocks are not enforced");
     }
     if options.passthrough {
-        return passthrough(&options, &tree, &stop, &report);
+        return run_passthrough(&options, &tree, &stop, &report);
     }
-    replicate(&options, &tree, &stop, report)
+    run_replicated(&options, &tree, &stop, report)
 }
 
-fn passthrough(
+fn run_passthrough(
     options: &MountOptions,
     tree: &PrivateTree,
     stop: &StopSignal,
     report: &Reporter,
-) -> Outcome {
-    let volume = Arc::new(volume(options, tree, None)?);
+) -> EngineResult {
+    let volume = Arc::new(open_replicated_dir(options, tree, None)?);
     let mut mounted = fuse::mount(volume.clone(), tree.path(), options.idmap)
-        .map_err(|why| failed(&options.dir, why))?;
+        .map_err(|err| replication_failure(&options.dir, err))?;
     report(EngineEvent::Ready);
-    while stop.wait(LAZY_TIMES).is_none() && !mounted.is_over() {
+    while stop.wait(LAZY_MTIME_DELAY).is_none() && !mounted.has_exited() {
         volume
             .objects
-            .write_old_times(LAZY_TIMES.as_millis() as u64);
+            .write_pending_mtimes(LAZY_MTIME_DELAY.as_millis() as u64);
     }
-    let cut = unmount(
+    let forced_unmount = unmount(
         &mut mounted,
         &Writeback::default(),
         tree.path(),
@@ -69,20 +69,20 @@ fn passthrough(
         stop,
         report,
     )?;
-    volume.objects.write_old_times(0);
-    cut.map_or(Ok(()), Err)
+    volume.objects.write_pending_mtimes(0);
+    forced_unmount.map_or(Ok(()), Err)
 }
 
-fn replicate(
+fn run_replicated(
     options: &MountOptions,
     tree: &PrivateTree,
     stop: &StopSignal,
     report: Reporter,
-) -> Outcome {
-    let registry = Registry::new(&options.places.state);
+) -> EngineResult {
+    let registry = Registry::new(&options.dirs.state);
     let found = Identity::load(tree)?;
     registry.check(tree.path(), found.as_ref().map(|identity| identity.set))?;
-    let mut identity = may_lead(options, found)?;
+    let mut identity = check_may_serve(options, found)?;
     // An engine that was killed may have left writes in the page cache that the disk rejects.
     if identity.state.cache() == Some(Cache::Intact)
         && let Err(err) = crate::sys::syncfs(tree)
@@ -90,11 +90,11 @@ fn replicate(
         tracing::error!(%err, "cannot flush the replicated directory; its unflushed writes may be lost");
         identity.record_failed_flush(tree);
     }
-    let lost_power = identity.lost_power(&boot_id().map_err(|why| failed(&options.dir, why))?);
+    let lost_power = identity
+        .has_lost_cache(&boot_id().map_err(|error| replication_failure(&options.dir, error))?);
     if lost_power && options.alone {
         tracing::warn!(
-            "this machine went down while both replicas were equal: what was acknowledged and not yet flushed may be missing here and be on \
-             the other node only; it goes on with what is here, as asked"
+            "this host crashed while the replicas were in sync, so acknowledged but unflushed writes may exist only on the other node; continuing with the local data as requested"
         );
     }
     let (loss_sender, losses) = bounded(16);
@@ -104,57 +104,65 @@ fn replicate(
         .map(|clustered| clustered.write_order.clone())
         .unwrap_or_default();
     let primary = Arc::new(Primary::new(options.ack, write_order, loss_sender));
-    let hidden = open_hidden(tree)?;
-    let spans = underneath::note_start(&hidden).map_err(|why| failed(&options.dir, why))?;
-    let (activity_log, born) = open_journal(&hidden).map_err(|why| failed(&options.dir, why))?;
+    let meta_dir = open_meta_dir(tree)?;
+    let spans = ctime_scan::record_start(&meta_dir)
+        .map_err(|error| replication_failure(&options.dir, error))?;
+    let (activity_log, high_water) =
+        open_activity_log(&meta_dir).map_err(|error| replication_failure(&options.dir, error))?;
     let activity_log = Arc::new(activity_log);
     if spans.is_empty() && identity.session > 0 {
         tree.duplicate()
-            .and_then(|root| out_of_band::check_emptied(&root, &hidden, &activity_log))
-            .map_err(|err| failed(&options.dir, err))?;
+            .and_then(|root| out_of_band::check_emptied(&root, &meta_dir, &activity_log))
+            .map_err(|err| replication_failure(&options.dir, err))?;
     }
-    let mut volume = volume(options, tree, Some(&hidden))?;
+    let mut volume = open_replicated_dir(options, tree, Some(&meta_dir))?;
     volume
         .objects
-        .settle(&hidden)
-        .map_err(|why| failed(&options.dir, why))?;
+        .init_unnamed_dir(&meta_dir)
+        .map_err(|error| replication_failure(&options.dir, error))?;
     if identity.state.cache() == Some(Cache::Lost) {
         evict_cached_pages(&volume.objects, &activity_log.dirty());
     }
-    // Ids are never given twice: marks of an earlier run, and handles that clients of file servers hold, speak of the objects of
-    // that run. Which ones it gave last, here or on the other node, a crash may have taken with it.
-    let next = volume.objects.table.birth_floor().0.max(born.0 + 1);
-    volume.objects.table.reserve(ObjectId(next + IDS_SKIPPED));
-    if let Err(why) = volume.objects.table.commit(volume.objects.table.floor()) {
-        tracing::warn!(%why, "which inode numbers come next could not be recorded: after a crash some may be given again");
+    // IDs must never be reused, because dirty regions of an earlier run and the handles of file
+    // server clients refer to that run's objects. A crash may have lost the record of the last IDs
+    // assigned on either node, so skip ahead.
+    let next = volume.objects.table.next_id().0.max(high_water.0 + 1);
+    volume
+        .objects
+        .table
+        .reserve_ids_below(ObjectId(next + IDS_SKIPPED));
+    if let Err(error) = volume.objects.table.commit(volume.objects.table.floor()) {
+        tracing::warn!(%error, "failed to record the next inode number: some numbers may be reused after a crash");
     }
     volume.activity_log = Some(activity_log.clone());
     volume.sink = Some(primary.clone() as Arc<dyn ReplicationSink>);
     let waiting = StateLine {
         state: State::Wait,
-        data: Data::Uptodate,
+        data: DataState::Uptodate,
         reason: "connecting to the secondary".into(),
         reason_code: "connecting".into(),
         cause: None,
     };
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(PrimaryShared {
         options: options.clone(),
         volume: Arc::new(volume),
         primary,
         activity_log,
-        root: tree.duplicate().map_err(|why| failed(&options.dir, why))?,
+        root: tree
+            .duplicate()
+            .map_err(|error| replication_failure(&options.dir, error))?,
         identity: Mutex::new(identity),
         arbiter: options.clustered.as_ref().map_or_else(
             || Arc::new(AlwaysConsents) as _,
             |clustered| clustered.arbiter.clone(),
         ),
-        holding: Mutex::new(None),
-        renewing: Mutex::new(None),
+        suspension: Mutex::new(None),
+        renew_from: Mutex::new(None),
         fenced: AtomicBool::new(false),
         status: StatusCell::new(report.clone(), waiting),
         progress: Mutex::new(None),
-        ending: AtomicBool::new(false),
-        full_wanted: AtomicBool::new(false),
+        stopping: AtomicBool::new(false),
+        full_resync_requested: AtomicBool::new(false),
         incarnation: Uuid::new_v4(),
         lost_power: AtomicBool::new(lost_power),
         has_failed_flush: AtomicBool::new(false),
@@ -165,42 +173,44 @@ fn replicate(
         bulk: Mutex::default(),
         verify: Default::default(),
         writeback: Writeback::default(),
-        out_of_band: OutOfBand::open(&hidden, &spans).map_err(|err| failed(&options.dir, err))?,
+        out_of_band: OutOfBand::open(&meta_dir, &spans)
+            .map_err(|err| replication_failure(&options.dir, err))?,
     });
     match &options.clustered {
         // One write changes the state and the generation: an outdated or inconsistent copy is never
         // recorded as up to date in its old generation.
-        Some(clustered) => shared.begin(&clustered.begin)?,
+        Some(clustered) => shared.begin_granted_generation(&clustered.promotion)?,
         None => shared.store_identity(|_| ())?,
     }
     // Only now does the identity record that this node serves the data as it is.
-    super::rollback::drop_kept(None, &hidden);
-    registry.remember(&options.name, tree.path(), shared.identity.lock().set)?;
-    let answering = shared.clone();
-    let control = control::Control::start(&options.places.run, &options.name, move |request| {
-        answers::primary(&answering, request)
-    })?;
+    super::rollback::drop_snapshot(None, &meta_dir);
+    registry.register(&options.name, tree.path(), shared.identity.lock().set)?;
+    let control_shared = shared.clone();
+    let control =
+        control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
+            handlers::handle_primary_request(&control_shared, request)
+        })?;
     if !spans.is_empty() {
         let scanning = shared.clone();
         std::thread::Builder::new()
             .name("underneath".into())
             .spawn(move || scanning.scan_out_of_band(&spans))
-            .map_err(|err| failed(&options.dir, err))?;
+            .map_err(|err| replication_failure(&options.dir, err))?;
     }
     let outcome = serve(&shared, tree, stop, &report, losses);
     // A primary that has served returns `Ok` only after `leave` has flushed the tree.
     if outcome.is_ok() && shared.serving.load(SeqCst) {
-        super::consistency::record_primary_stop(&hidden, &shared.identity.lock());
+        super::consistency::record_primary_stop(&meta_dir, &shared.identity.lock());
     }
-    let noted = outcome
+    let stop_recorded = outcome
         .as_ref()
-        .map_or(Ok(()), |()| underneath::note_stop(&hidden));
-    // What is changed from here on is found at the next start.
-    if let Err(why) = ReadOnlyCover::remove_all(tree.path()) {
-        tracing::warn!(%why, "the directory stays read-only until the next start");
+        .map_or(Ok(()), |()| ctime_scan::record_stop(&meta_dir));
+    // Changes made from here on are detected at the next start.
+    if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
+        tracing::warn!(%error, "failed to remove the read-only cover: the directory stays read-only until the next start");
     }
     drop(control);
-    noted.map_err(|why| failed(&options.dir, why))?;
+    stop_recorded.map_err(|error| replication_failure(&options.dir, error))?;
     outcome
 }
 
@@ -212,7 +222,7 @@ fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
         .filter(|(_, kind)| *kind == Kind::File);
     for (id, _) in files {
         let evicted = objects
-            .for_reading(id)
+            .open_for_reading(id)
             .and_then(|file| fadvise(&*file, 0, None, Advice::DontNeed));
         if let Err(err) = evicted {
             tracing::debug!(%err, %id, "cannot drop the cached pages of a file");
@@ -220,146 +230,151 @@ fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
     }
 }
 
-/// Marks what was changed while the mount was briefly taken off, and starts a resync. `span` also
-/// covers the application's latest writes, so no conflict copy is requested.
-fn look_underneath(shared: &Arc<Shared>, span: underneath::Span) {
-    let found = underneath::look(
+/// Marks the objects that were modified while the directory was briefly exposed, and starts a
+/// resync. `span` also covers the application's latest writes, so no conflict copy is requested.
+fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
+    let found = ctime_scan::scan(
         &shared.volume.objects,
         &[span],
-        &shared.ending,
+        &shared.stopping,
         |id, kind| {
-            let keys = out_of_band::keys_of(id, kind).into_iter();
-            if let Err(why) = shared.activity_log.begin().mark_keys(keys) {
-                tracing::error!(%why, %id, "a change made underneath cannot be marked");
+            let keys = out_of_band::regions_of(id, kind).into_iter();
+            if let Err(err) = shared.activity_log.begin().mark_keys(keys) {
+                tracing::error!(%err, %id, "failed to mark an out-of-band change as dirty");
             }
         },
     );
     match found {
         Ok(found) if found.changed > 0 => {
-            tracing::warn!(changed = found.changed, paths = ?found.paths, "changed while nothing was mounted: brought to the secondary now");
+            tracing::warn!(changed = found.changed, paths = ?found.paths, "modified while nothing was mounted; resynchronising the secondary");
             shared.primary.drop_peer(
-                "the directory was changed while nothing was mounted",
+                "the directory was modified while nothing was mounted",
                 "changed_underneath",
             );
         }
-        Ok(found) => tracing::debug!(
-            seen = found.seen,
-            "nothing was changed while nothing was mounted"
-        ),
-        Err(why) => {
-            tracing::warn!(%why, "the look for changes made while nothing was mounted ended early")
+        Ok(found) => tracing::debug!(seen = found.scanned, "no out-of-band changes were found"),
+        Err(err) => {
+            tracing::warn!(%err, "the scan for out-of-band changes failed")
         }
     }
 }
 
-/// Whether this node's data may be served at all.
-fn may_lead(options: &MountOptions, found: Option<Identity>) -> Result<Identity, Failure> {
-    let begin = options.clustered.as_ref().map(|clustered| &clustered.begin);
+/// Checks that this node's data may be served, and returns its identity.
+fn check_may_serve(options: &MountOptions, found: Option<Identity>) -> Result<Identity, Failure> {
+    let promotion = options
+        .clustered
+        .as_ref()
+        .map(|clustered| &clustered.promotion);
     let Some(identity) = found else {
         let mut first = Identity::create(&options.name);
-        first.current = begin.map_or(first.current, |begin| begin.generation);
+        first.current = promotion.map_or(first.current, |promotion| promotion.generation);
         return Ok(first);
     };
-    // Outdated data that nothing newer followed may lead again; the cluster knows. Half a copy takes an operator's word.
-    if begin.is_some_and(|begin| begin.accepted || identity.data() == Data::Outdated) {
+    // Outdated data may become primary again if no newer generation exists, which the cluster has
+    // established. Inconsistent data requires the operator's `--accept`.
+    if promotion
+        .is_some_and(|promotion| promotion.accepted || identity.data() == DataState::Outdated)
+    {
         return Ok(identity);
     }
-    let refused = |why: &str| {
-        let cure = format!(
-            "let the node with the whole data send; to go on with what is here and lose the rest, remove {}/.understudy first",
+    let refused = |err: &str| {
+        let hint = format!(
+            "make the node with the complete data the primary; to continue with the local data and lose the rest, remove {}/.understudy first",
             options.dir.display()
         );
         Err(Failure::new(
             FailureKind::Refused,
             format!("cannot serve {}", options.dir.display()),
-            why,
-            cure,
+            err,
+            hint,
         ))
     };
     match (identity.data(), identity.current.is_nil()) {
-        (Data::Inconsistent, _) | (_, true) => {
-            refused("a resync of this copy was not finished: it is neither old nor new")
+        (DataState::Inconsistent, _) | (_, true) => {
+            refused("this copy is inconsistent, because its resync did not complete")
         }
-        (Data::Outdated, false) => {
-            refused("this copy is outdated: the other node went on without it")
+        (DataState::Outdated, false) => {
+            refused("this copy is outdated, because the other node continued without it")
         }
-        (Data::Uptodate, false) => Ok(identity),
+        (DataState::Uptodate, false) => Ok(identity),
     }
 }
 
-/// The dirty log, and the highest object id that an earlier run has surely given.
-fn open_journal(hidden: &rustix::fd::OwnedFd) -> std::io::Result<(ActivityLog, ObjectId)> {
-    let (activity_log, recovered) = ActivityLog::open(hidden, activity_log::Limits::default())?;
+/// Opens the activity log. Also returns the highest object ID that an earlier run is known to have
+/// assigned.
+fn open_activity_log(meta_dir: &rustix::fd::OwnedFd) -> std::io::Result<(ActivityLog, ObjectId)> {
+    let (activity_log, recovered) = ActivityLog::open(meta_dir, activity_log::Limits::default())?;
     if let Some(lost) = recovered.full_compare_reason {
         tracing::info!(
             ?lost,
-            "no change tracking from before: the first sync compares everything"
+            "no usable activity log from a previous run: the first resync compares everything"
         );
     }
-    Ok((activity_log, recovered.birth_floor))
+    Ok((activity_log, recovered.id_high_water))
 }
 
 fn serve(
-    shared: &Arc<Shared>,
+    shared: &Arc<PrimaryShared>,
     tree: &PrivateTree,
     stop: &StopSignal,
     report: &Reporter,
     losses: crossbeam::channel::Receiver<crate::replica::primary::Lost>,
-) -> Outcome {
+) -> EngineResult {
     let options = &shared.options;
     let _low_latency = if options.low_latency {
         LowLatency::hold()
-            .map_err(|why| tracing::warn!(%why, "cannot hold low latency"))
+            .map_err(|err| tracing::warn!(%err, "failed to request low CPU latency"))
             .ok()
     } else {
         None
     };
     let (first_sender, first) = bounded(1);
     if options.alone && options.clustered.is_none() {
-        shared.go_alone("started alone, as asked", "started_alone")?;
+        shared.enter_degraded_mode("started without a secondary, as requested", "started_alone")?;
     }
     let supervisor = supervise::start(shared.clone(), losses, first_sender, stop.sender())
-        .map_err(|why| failed(&options.dir, why))?;
+        .map_err(|err| replication_failure(&options.dir, err))?;
     if !options.alone && options.clustered.is_none() {
-        // The application may start as soon as the secondary has agreed to follow.
+        // The application may start as soon as the secondary has accepted the session.
         loop {
             if let Some(wake) = stop.wait(Duration::from_millis(20)) {
-                shared.end();
+                shared.begin_shutdown();
                 let _ = supervisor.join();
                 return match wake {
-                    Wake::Terminate => Ok(()),
-                    Wake::Fatal(failure) => Err(failure),
+                    StopReason::Terminate => Ok(()),
+                    StopReason::Fatal(failure) => Err(failure),
                 };
             }
-            if let Ok(First::Agreed) = first.try_recv() {
+            if let Ok(FirstContact::Accepted) = first.try_recv() {
                 break;
             }
         }
     }
     shared.serving.store(true, SeqCst);
-    let (mut mounted, over) = mount(shared, tree, stop)?;
+    let (mut mounted, guard) = mount_replica(shared, tree, stop)?;
     shared.mounted.store(true, SeqCst);
-    shared.status.changed();
+    shared.status.notify_watchers();
     report(EngineEvent::Ready);
-    shared.status.repeat();
+    shared.status.report_again();
     let mut fatal = None;
     loop {
-        match stop.wait(MOUNT_LOOK) {
-            Some(Wake::Terminate) => break,
-            Some(Wake::Fatal(failure)) => {
+        match stop.wait(MOUNT_POLL_INTERVAL) {
+            Some(StopReason::Terminate) => break,
+            Some(StopReason::Fatal(failure)) => {
                 fatal = Some(failure);
                 if options.clustered.is_none() {
                     break;
                 }
-                // Without the mount an application that still runs would find the bare directory, and its writes there
-                // would be acknowledged: the mount stays, and answers with errors, until the daemon has stopped it.
+                // Without the mount, a running application would reach the backing directory and
+                // its writes would succeed. The mount therefore stays, and fails all requests,
+                // until the daemon has stopped the application.
                 shared.fence();
             }
-            None if fatal.is_none() && mounted.is_over() => {
-                shared.give_up(
-                    failed(
+            None if fatal.is_none() && mounted.has_exited() => {
+                shared.fail_fatally(
+                    replication_failure(
                         &options.dir,
-                        "the kernel's connection to this engine was ended",
+                        "the kernel's FUSE connection to this engine was closed",
                     ),
                     &stop.sender(),
                 );
@@ -367,80 +382,89 @@ fn serve(
             None => {}
         }
     }
-    // Before the end of the mount, which is the end of the application's writes for whoever takes over.
+    // Drain before unmounting, because the node that takes over treats the unmount as the end of
+    // the application's writes.
     let fenced = shared.fenced.load(SeqCst);
-    let settled = !fenced && shared.primary.settle(LEAVE_TIMEOUT);
-    if !fenced && !settled {
+    let drained = !fenced && shared.primary.drain_write_behind(LEAVE_TIMEOUT);
+    if !fenced && !drained {
         tracing::error!(
-            "the secondary may lack the last changes that were answered ahead of it: it was lost while this node was leaving"
+            "the secondary was lost during shutdown and may lack the last changes that were acknowledged early"
         );
     }
-    let lost = over.let_go();
+    let detached = guard.release();
     let unmounted = unmount(
         &mut mounted,
         &shared.writeback,
         tree.path(),
-        &lost,
+        &detached,
         stop,
         report,
     );
-    let left = unmounted.and_then(|cut| leave(shared, settled).map(|()| cut));
-    shared.end();
+    let shutdown = unmounted
+        .and_then(|forced_unmount| shut_down_cleanly(shared, drained).map(|()| forced_unmount));
+    shared.begin_shutdown();
     let _ = supervisor.join();
     if let Some(failure) = fatal {
         return Err(failure);
     }
-    match left? {
-        Some(cut) if options.clustered.is_none() => Err(cut),
-        // All that was acknowledged is on both nodes: for a cluster this is an end in order.
-        cut => {
-            cut.into_iter()
-                .for_each(|cut| report(EngineEvent::Notice(cut.to_string())));
+    match shutdown? {
+        Some(forced_unmount) if options.clustered.is_none() => Err(forced_unmount),
+        // All acknowledged writes are on both nodes, so for a cluster this is a clean shutdown.
+        forced_unmount => {
+            forced_unmount
+                .into_iter()
+                .for_each(|forced_unmount| report(EngineEvent::Notice(forced_unmount.to_string())));
             Ok(())
         }
     }
 }
 
-/// Lays the replica over the directory, which cannot be written to beneath it, and has it put back whenever somebody takes it off.
-fn mount(
-    shared: &Arc<Shared>,
+/// Covers the directory read-only, mounts the replica on top, and starts the guard that restores
+/// these mounts.
+fn mount_replica(
+    shared: &Arc<PrimaryShared>,
     tree: &PrivateTree,
     stop: &StopSignal,
-) -> Result<(Mounted, Arc<Over>), Failure> {
+) -> Result<(FuseMount, Arc<MountGuard>), Failure> {
     let (options, dir) = (&shared.options, tree.path().to_owned());
-    let failed = |why: std::io::Error| failed(&options.dir, why);
-    let over = Arc::new(Over::lay(&dir, options.places.aside(&options.name))?);
+    let failed = |err: std::io::Error| replication_failure(&options.dir, err);
+    let guard = Arc::new(MountGuard::install(
+        &dir,
+        options.dirs.relocation_path(&options.name),
+    )?);
     let mounted = fuse::mount(shared.volume.clone(), &dir, options.idmap).map_err(failed)?;
-    over.keep_replica(mounted.device())?;
+    guard.guard_replica(mounted.device())?;
     let reporting = shared.clone();
-    let on_exit = move |text| reporting.status.tell(text, "writeback_restarted");
+    let on_exit = move |text| reporting.status.add_notice(text, "writeback_restarted");
     shared
         .writeback
         .start(&dir, mounted.device(), shared.volume.clone(), on_exit)
         .map_err(failed)?;
-    let (telling, looking, wake) = (shared.clone(), shared.clone(), stop.sender());
-    let hidden = open_hidden(tree)?;
-    let bare = underneath::on_demand(hidden, move |span| look_underneath(&looking, span))
-        .map_err(failed)?;
-    let tell = move |found: Result<Mended, Failure>| match found {
+    let (notify_shared, scan_shared, wake) = (shared.clone(), shared.clone(), stop.sender());
+    let meta_dir = open_meta_dir(tree)?;
+    let scan_requests = ctime_scan::spawn_scanner(meta_dir, move |span| {
+        rescan_after_exposure(&scan_shared, span)
+    })
+    .map_err(failed)?;
+    let on_repair = move |found: Result<MountRepair, Failure>| match found {
         Ok(found) => {
-            telling
+            notify_shared
                 .status
-                .tell(found.words(&dir, true), "mount_put_back");
-            if found.bare {
-                // One that is asked for already begins later than this.
-                let _ = bare.try_send(Instant::now());
+                .add_notice(found.describe(&dir, true), "mount_put_back");
+            if found.was_exposed {
+                // If a scan is already queued, it starts later than this event and covers it.
+                let _ = scan_requests.try_send(Instant::now());
             }
         }
-        Err(failure) => telling.give_up(failure, &wake),
+        Err(failure) => notify_shared.fail_fatally(failure, &wake),
     };
-    over.watch(tell).map_err(failed)?;
-    Ok((mounted, over))
+    guard.watch(on_repair).map_err(failed)?;
+    Ok((mounted, guard))
 }
 
-/// The last words of a session: everything on both disks, and no change left to track.
-fn leave(shared: &Arc<Shared>, settled: bool) -> Outcome {
-    shared.volume.objects.write_old_times(0);
+/// Ends the session cleanly: flushes both disks and clears the activity log.
+fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult {
+    shared.volume.objects.write_pending_mtimes(0);
     // LEAVE tells the secondary that this copy is clean, so it must follow a successful flush.
     shared.flush().map_err(|err| {
         Failure::new(
@@ -451,35 +475,38 @@ fn leave(shared: &Arc<Shared>, settled: bool) -> Outcome {
              other node the primary",
         )
     })?;
-    let (sender, answered) = bounded(1);
+    let (sender, reply) = bounded(1);
     let mirrored = shared.primary.mode() == Mode::Mirror;
     let table = &shared.volume.objects.table;
-    let birth = ObjectId(table.birth_floor().0 - 1);
-    shared.primary.request(kind::LEAVE, (birth, 0), sender);
-    let there = answered.recv_timeout(LEAVE_TIMEOUT);
-    let still = shared.primary.mode() == Mode::Mirror;
+    let highest_id = ObjectId(table.next_id().0 - 1);
+    shared
+        .primary
+        .request_flush(kind::LEAVE, (highest_id, 0), sender);
+    let peer_flush = reply.recv_timeout(LEAVE_TIMEOUT);
+    let still_mirrored = shared.primary.mode() == Mode::Mirror;
     let (highest, _) = shared.primary.progress();
-    let (stable, floor) = if mirrored && still && matches!(there, Ok(Ok(()))) {
-        (highest, birth)
+    let (stable, high_water) = if mirrored && still_mirrored && matches!(peer_flush, Ok(Ok(()))) {
+        (highest, highest_id)
     } else {
         (0, table.floor())
     };
-    let stable = match table.commit(floor) {
+    let stable = match table.commit(high_water) {
         Ok(()) => stable,
-        Err(why) => {
-            // A full disk must not keep anybody from leaving: the marks stay.
-            tracing::warn!(%why, "the table of objects could not be written: some inode numbers will change");
+        Err(error) => {
+            // A full disk must not prevent shutdown. Keep the dirty regions instead.
+            tracing::warn!(%error, "failed to write the object table: some inode numbers will change");
             0
         }
     };
-    // Flushed changes that may be here only are kept aside when this node follows again, as after a crash.
+    // Flushed changes may exist only on this node. Without a clean close, they are saved as a
+    // conflict copy when it next becomes secondary, as after a crash.
     let activity = shared.identity.lock().state.activity();
-    if settled || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))) {
+    if drained || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))) {
         shared.store_identity(Identity::close_after_flush)?;
     }
     super::faults::point("left-before-journal");
     shared
         .activity_log
-        .close_clean(stable, birth)
-        .map_err(|why| failed(&shared.options.dir, why))
+        .close_clean(stable, highest_id)
+        .map_err(|error| replication_failure(&shared.options.dir, error))
 }

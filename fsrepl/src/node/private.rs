@@ -1,58 +1,59 @@
-//! The engine's own way to the files: a mount that is attached nowhere, so that it stays what it
-//! is whatever is mounted over the directory afterwards.
+//! The engine's private access to the backing files: a detached mount, which is unaffected by
+//! anything mounted over the directory later.
 
 use super::mounts;
 use crate::report::{Failure, FailureKind};
-use crate::sys::{MountAttributes, mount_attributes};
+use crate::sys::{MountAttributes, set_mount_attributes};
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// A detached private clone of the mount that holds a directory, rooted at that directory.
+/// A detached, private clone of the mount that contains a directory, rooted at that directory.
 #[derive(Debug)]
 pub struct PrivateTree {
     root: OwnedFd,
-    /// The clone itself: the kernel takes it apart when this is closed.
+    /// The cloned mount. The kernel dissolves it when this descriptor is closed.
     _mount: OwnedFd,
     path: PathBuf,
 }
 
 impl PrivateTree {
-    /// Clones what is seen at `dir` now: clean stale mounts first, cover the directory afterwards.
+    /// Clones the mount that is currently visible at `dir`. Remove stale mounts before this call,
+    /// and cover the directory after it.
     pub fn open(dir: &Path) -> Result<PrivateTree, Failure> {
-        if let Some(link) = mounts::strange_link(dir) {
-            let why = format!(
-                "{} is a link that root has not made: whoever did would choose where root writes",
+        if let Some(link) = mounts::find_untrusted_symlink(dir) {
+            let reason = format!(
+                "{} is a symbolic link that root does not own, so its owner could redirect root's writes",
                 link.display()
             );
             return Err(refused(
                 dir,
-                why,
-                "name the directory itself, or make the link as root",
+                reason,
+                "specify the directory itself, or create the link as root",
             ));
         }
-        let path = std::fs::canonicalize(dir).map_err(|error| unusable(dir, &error))?;
-        let kind = std::fs::metadata(&path).map_err(|error| unusable(dir, &error))?;
-        if !kind.is_dir() {
-            return Err(refused(dir, "it is not a directory", "name a directory"));
+        let path = std::fs::canonicalize(dir).map_err(|error| access_failure(dir, &error))?;
+        let metadata = std::fs::metadata(&path).map_err(|error| access_failure(dir, &error))?;
+        if !metadata.is_dir() {
+            return Err(refused(dir, "it is not a directory", "specify a directory"));
         }
         if path == Path::new("/") {
             return Err(refused(
                 dir,
-                "it is the root of the system",
-                "name a directory below it",
+                "it is the root directory",
+                "specify a subdirectory",
             ));
         }
         refuse_mounts_inside(dir, &path)?;
         let (mount, root) = clone_and_open(&path).map_err(|error| {
-            let cure = "a kernel of 5.12 or newer and CAP_SYS_ADMIN are needed";
+            let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
             Failure::new(
                 FailureKind::Failed,
-                opening(dir),
-                format!("a private mount was refused ({error})"),
-                cure,
+                failed_operation(dir),
+                format!("failed to create a private mount ({error})"),
+                hint,
             )
         })?;
         Ok(PrivateTree {
@@ -62,26 +63,27 @@ impl PrivateTree {
         })
     }
 
-    /// The directory as the operator's tools see it: absolute, without symbolic links.
+    /// Returns the canonical path of the directory, as other processes see it.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// One more descriptor of the root. It works as long as the tree itself is kept.
+    /// Duplicates the root descriptor. The copy is usable as long as the tree exists.
     pub fn duplicate(&self) -> io::Result<OwnedFd> {
         self.root.try_clone()
     }
 }
 
 impl AsFd for PrivateTree {
-    /// Root of the tree, open for reading: for `openat`, `fsync`, `syncfs`, and as the mount for
-    /// `open_by_handle_at`.
+    /// Returns the root of the tree, opened for reading. It serves `openat`, `fsync` and `syncfs`,
+    /// and as the mount argument of `open_by_handle_at`.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.root.as_fd()
     }
 }
 
-/// The clone, and its root opened in earnest: `open_by_handle_at` takes no `O_PATH` descriptor.
+/// Clones the mount and opens its root for reading, because `open_by_handle_at` rejects `O_PATH`
+/// descriptors.
 fn clone_and_open(path: &Path) -> io::Result<(OwnedFd, OwnedFd)> {
     let mount = clone_mount(path)?;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -89,17 +91,22 @@ fn clone_and_open(path: &Path) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((mount, root))
 }
 
-/// A detached mount of what is seen at `path`. Private, because newer kernels propagate mounts
-/// into detached trees too: ours on `path` would appear in the clone.
+/// Returns a detached clone of the mount visible at `path`. The clone is private, because newer
+/// kernels also propagate mounts into detached trees, so the engine's own mounts on `path` would
+/// appear in it.
 pub(super) fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
-    clone_of(CWD, path, OpenTreeFlags::empty())
+    clone_mount_at(CWD, path, OpenTreeFlags::empty())
 }
 
-/// The same of what is seen at `path` from `at`.
-pub(super) fn clone_of(at: impl AsFd, path: &Path, more: OpenTreeFlags) -> io::Result<OwnedFd> {
+/// Like [`clone_mount`], with `path` relative to `dir_fd`.
+pub(super) fn clone_mount_at(
+    dir_fd: impl AsFd,
+    path: &Path,
+    extra_flags: OpenTreeFlags,
+) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let root = open_tree(at, path, flags | more)?;
-    mount_attributes(
+    let root = open_tree(dir_fd, path, flags | extra_flags)?;
+    set_mount_attributes(
         root.as_fd(),
         MountAttributes {
             private: true,
@@ -110,44 +117,44 @@ pub(super) fn clone_of(at: impl AsFd, path: &Path, more: OpenTreeFlags) -> io::R
 }
 
 fn refuse_mounts_inside(dir: &Path, path: &Path) -> Result<(), Failure> {
-    let mounts = mounts::listed()?;
-    let holder = mounts::id_of(path).map_err(|error| unusable(dir, &error))?;
-    let inside = mounts
-        .iter()
-        .find(|m| m.parent == holder && m.point != path && m.point.starts_with(path));
+    let mounts = mounts::list_or_fail()?;
+    let containing_id = mounts::mount_id_of(path).map_err(|error| access_failure(dir, &error))?;
+    let inside = mounts.iter().find(|m| {
+        m.parent == containing_id && m.mount_point != path && m.mount_point.starts_with(path)
+    });
     match inside {
         None => Ok(()),
         Some(mount) => Err(refused(
             dir,
             format!(
                 "another file system ({}) is mounted inside it at {}",
-                mount.kind,
-                mount.point.display()
+                mount.fs_type,
+                mount.mount_point.display()
             ),
-            "unmount that one, or replicate it as a directory of its own",
+            "unmount that file system, or replicate it as a separate directory",
         )),
     }
 }
 
-fn opening(dir: &Path) -> String {
+fn failed_operation(dir: &Path) -> String {
     format!("cannot replicate {}", dir.display())
 }
 
-fn refused(dir: &Path, why: impl Into<String>, cure: &str) -> Failure {
-    Failure::new(FailureKind::Refused, opening(dir), why, cure)
+fn refused(dir: &Path, reason: impl Into<String>, hint: &str) -> Failure {
+    Failure::new(FailureKind::Refused, failed_operation(dir), reason, hint)
 }
 
-fn unusable(dir: &Path, error: &io::Error) -> Failure {
+fn access_failure(dir: &Path, error: &io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::NotFound => refused(
             dir,
             "it does not exist",
-            "create it, or mount the disk it is on",
+            "create it, or mount the disk that contains it",
         ),
         io::ErrorKind::NotADirectory => refused(
             dir,
             "part of the path is not a directory",
-            "name a directory",
+            "specify a directory",
         ),
         _ => refused(dir, error.to_string(), "make it accessible to root"),
     }
@@ -174,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn stays_what_it_was_when_something_is_mounted_over_it() {
+    fn tree_is_unaffected_by_a_later_overmount() {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
             fs::write(temp.path().join("below"), "x").unwrap();
@@ -188,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_made_later_on_a_shared_mount_do_not_reach_it() {
+    fn later_mounts_do_not_propagate_into_the_tree() {
         use rustix::mount::{MountPropagationFlags, mount_change};
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
@@ -214,41 +221,42 @@ mod tests {
         assert_eq!(tree.path(), fs::canonicalize(&real).unwrap());
     }
 
-    /// The application's user owned the directory above, as Debian makes it, and had root write into any empty directory.
+    /// Regression test: the application's user owned the parent directory, as on Debian, and could
+    /// make root write into any empty directory.
     #[test]
-    fn follows_no_link_of_somebody_else() {
+    fn rejects_symlink_owned_by_another_user() {
         testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(temp.path().join("real/data")).unwrap();
         std::os::unix::fs::symlink("real", temp.path().join("15")).unwrap();
         let dir = temp.path().join("15/data");
-        assert_eq!(mounts::strange_link(&dir), None);
+        assert_eq!(mounts::find_untrusted_symlink(&dir), None);
         std::os::unix::fs::lchown(temp.path().join("15"), Some(65_534), None).unwrap();
         assert!(
             PrivateTree::open(&dir)
                 .unwrap_err()
                 .to_string()
-                .contains("a link that root has not made")
+                .contains("a symbolic link that root does not own")
         );
     }
 
     #[test]
-    fn refuses_what_is_no_directory_or_is_not_there() {
+    fn rejects_a_file_or_missing_path() {
         let temp = tempfile::tempdir().unwrap();
         let file = temp.path().join("file");
         fs::write(&file, "").unwrap();
-        for (path, why) in [
+        for (path, reason) in [
             (&file, "not a directory"),
             (&temp.path().join("none"), "does not exist"),
         ] {
             let failure = PrivateTree::open(path).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Refused);
-            assert!(failure.why.contains(why), "{failure}");
+            assert!(failure.reason.contains(reason), "{failure}");
         }
     }
 
     #[test]
-    fn refuses_another_mount_inside_and_names_it() {
+    fn rejects_and_reports_a_nested_mount() {
         let temp = tempfile::tempdir().unwrap();
         in_private_mounts(|| {
             let inside = temp.path().join("a b");
@@ -256,8 +264,8 @@ mod tests {
             tmpfs(&inside);
             let failure = PrivateTree::open(temp.path()).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Refused);
-            assert!(failure.why.contains("a b"), "{failure}");
-            PrivateTree::open(&inside).expect("a mount point itself is fine");
+            assert!(failure.reason.contains("a b"), "{failure}");
+            PrivateTree::open(&inside).expect("the directory itself may be a mount point");
         });
     }
 }

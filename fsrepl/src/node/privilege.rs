@@ -1,7 +1,7 @@
-//! What an engine needs from the kernel, and how it guards itself and the machine.
+//! The privileges that an engine requires, and the settings that protect the engine and its host.
 //!
-//! Order at a start: [`check`], then [`protect`] on the main thread before any other is started,
-//! then [`drop_sys_resource`] on the threads that apply the application's writes.
+//! At startup, call [`check`], then [`protect`] on the main thread before any other thread starts,
+//! and then [`drop_sys_resource`] on the threads that apply the application's writes.
 
 use crate::report::{Failure, FailureKind};
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -10,32 +10,32 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use std::fs::{self, File};
 use std::io::{self, Write};
 
-/// Something missing: what, and its cure.
-type Missing = (&'static str, &'static str);
+/// A missing prerequisite and the hint for fixing it.
+type MissingPrerequisite = (&'static str, &'static str);
 
-const CAPABILITIES: [(CapabilitySet, Missing); 2] = [
+const CAPABILITIES: [(CapabilitySet, MissingPrerequisite); 2] = [
     (
         CapabilitySet::SYS_ADMIN,
         (
-            "CAP_SYS_ADMIN is missing (mounting)",
-            "run as root, in a container with --cap-add SYS_ADMIN",
+            "CAP_SYS_ADMIN is missing (needed for mounting)",
+            "run as root; in a container, use --cap-add SYS_ADMIN",
         ),
     ),
     (
         CapabilitySet::DAC_READ_SEARCH,
         (
-            "CAP_DAC_READ_SEARCH is missing (opening files by handle)",
-            "run as root, in a container with --cap-add DAC_READ_SEARCH",
+            "CAP_DAC_READ_SEARCH is missing (needed for opening files by handle)",
+            "run as root; in a container, use --cap-add DAC_READ_SEARCH",
         ),
     ),
 ];
 
-/// Refuses a start without what is needed; names all of it, each with its cure, in one line.
-/// `mounts` is for the primary, which also needs FUSE.
-pub fn check(mounts: bool) -> Result<(), Failure> {
+/// Checks all prerequisites and reports every missing one, with its hint, on one line. `needs_fuse`
+/// is true for a primary.
+pub fn check(needs_fuse: bool) -> Result<(), Failure> {
     let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     let root = rustix::process::geteuid().is_root();
-    let device = if mounts {
+    let device = if needs_fuse {
         File::options()
             .read(true)
             .write(true)
@@ -44,73 +44,80 @@ pub fn check(mounts: bool) -> Result<(), Failure> {
     } else {
         Ok(())
     };
-    verdict(root, effective, device)
+    evaluate_prerequisites(root, effective, device)
 }
 
-fn verdict(root: bool, effective: CapabilitySet, device: io::Result<()>) -> Result<(), Failure> {
-    let mut missing: Vec<Missing> = Vec::new();
+fn evaluate_prerequisites(
+    root: bool,
+    effective: CapabilitySet,
+    device: io::Result<()>,
+) -> Result<(), Failure> {
+    let mut missing: Vec<MissingPrerequisite> = Vec::new();
     if !root {
-        missing.push(("it does not run as root", "run it as root"));
+        missing.push(("it is not running as root", "run it as root"));
     }
     missing.extend(
         CAPABILITIES
             .iter()
             .filter(|(needed, _)| !effective.contains(*needed))
-            .map(|(_, words)| *words),
+            .map(|(_, message)| *message),
     );
     if let Err(error) = device {
         missing.push(match error.kind() {
             io::ErrorKind::NotFound => (
                 "/dev/fuse is missing",
-                "modprobe fuse, in a container --device /dev/fuse",
+                "run modprobe fuse; in a container, use --device /dev/fuse",
             ),
             io::ErrorKind::PermissionDenied => (
-                "/dev/fuse may not be opened",
-                "in a container: --device /dev/fuse",
+                "access to /dev/fuse is denied",
+                "in a container, use --device /dev/fuse",
             ),
-            _ => ("/dev/fuse does not work", "modprobe fuse"),
+            _ => ("/dev/fuse cannot be opened", "run modprobe fuse"),
         });
     }
     if missing.is_empty() {
         return Ok(());
     }
-    let (whys, mut cures): (Vec<_>, Vec<_>) = missing.into_iter().unzip();
-    cures.dedup();
+    let (reasons, mut hints): (Vec<_>, Vec<_>) = missing.into_iter().unzip();
+    hints.dedup();
     Err(Failure::new(
         FailureKind::Failed,
         "cannot start",
-        whys.join(", "),
-        cures.join("; "),
+        reasons.join(", "),
+        hints.join("; "),
     ))
 }
 
-/// Guards this process: enough descriptors, progress while memory is short, the last to be
-/// killed when it runs out. Best effort: what is refused is logged, and replication goes on
-/// without it. Threads started before do not become I/O flushers.
+/// Raises the descriptor limit, ensures progress under memory pressure, and exempts this process
+/// from the OOM killer.
+///
+/// This is best effort: a failed step is logged and replication continues. Threads that were
+/// started earlier do not become I/O flushers.
 pub fn protect() {
-    attempt("raise the limit of open files", raise_descriptors());
-    // Otherwise an allocation here may wait for write-back that waits for this process.
-    attempt(
+    warn_on_error("raise the open file limit", raise_descriptor_limit());
+    // Otherwise an allocation could wait for writeback that in turn waits for this process.
+    warn_on_error(
         "become an I/O flusher",
         configure_io_flusher_behavior(true).map_err(Into::into),
     );
-    // On fault: what was never touched (thread stacks, large buffers) is not paged in for nothing.
+    // Lock on fault, so that untouched memory (thread stacks, large buffers) is not paged in.
     let lock = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    attempt("lock memory", mlockall(lock).map_err(Into::into));
-    attempt(
-        "be spared by the OOM killer",
+    warn_on_error("lock memory", mlockall(lock).map_err(Into::into));
+    warn_on_error(
+        "opt out of the OOM killer",
         fs::write("/proc/self/oom_score_adj", "-1000"),
     );
 }
 
-fn attempt(what: &str, outcome: io::Result<()>) {
+fn warn_on_error(operation: &str, outcome: io::Result<()>) {
     if let Err(error) = outcome {
-        tracing::warn!(%error, "cannot {what}");
+        tracing::warn!(%error, "cannot {operation}");
     }
 }
 
-/// To the kernel's maximum where allowed, else to the hard limit.
-fn raise_descriptors() -> io::Result<()> {
+/// Raises the descriptor limit to the kernel's maximum if permitted, and otherwise to the hard
+/// limit.
+fn raise_descriptor_limit() -> io::Result<()> {
     let set = |limit| {
         setrlimit(
             Resource::Nofile,
@@ -120,17 +127,17 @@ fn raise_descriptors() -> io::Result<()> {
             },
         )
     };
-    let most = fs::read_to_string("/proc/sys/fs/nr_open")
+    let max_open = fs::read_to_string("/proc/sys/fs/nr_open")
         .ok()
         .and_then(|text| text.trim().parse().ok());
-    if most.is_some() && set(most).is_ok() {
+    if max_open.is_some() && set(max_open).is_ok() {
         return Ok(());
     }
     Ok(set(getrlimit(Resource::Nofile).maximum)?)
 }
 
-/// Takes CAP_SYS_RESOURCE from this thread and those it starts, so that quotas and reserved
-/// blocks hold for what they write. After [`protect`], which needs it.
+/// Drops `CAP_SYS_RESOURCE` from this thread and the threads that it starts, so that quotas and
+/// reserved blocks apply to their writes. Call this after [`protect`], which needs the capability.
 pub fn drop_sys_resource() -> io::Result<()> {
     let mut sets = capabilities(None)?;
     sets.effective.remove(CapabilitySet::SYS_RESOURCE);
@@ -139,15 +146,15 @@ pub fn drop_sys_resource() -> io::Result<()> {
     Ok(set_capabilities(None, sets)?)
 }
 
-/// Keeps idle processors from sleeping deeply, so that a hand-over does not pay for waking one.
+/// Keeps idle CPUs out of deep sleep states, so that waking another thread is fast.
 #[derive(Debug)]
 pub struct LowLatency {
-    /// The kernel honours the request while this is open.
+    /// The kernel honours the request while this file is open.
     _request: File,
 }
 
 impl LowLatency {
-    /// Holds `/dev/cpu_dma_latency` at 0 until it is dropped.
+    /// Holds `/dev/cpu_dma_latency` at 0 until the value is dropped.
     pub fn hold() -> io::Result<LowLatency> {
         let mut request = File::options().write(true).open("/dev/cpu_dma_latency")?;
         request.write_all(&0i32.to_ne_bytes())?;
@@ -161,17 +168,21 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn root_with_everything_passes_and_each_lack_is_named() {
+    fn each_missing_prerequisite_is_reported() {
         let all = CapabilitySet::SYS_ADMIN | CapabilitySet::DAC_READ_SEARCH;
-        verdict(true, all, Ok(())).unwrap();
-        let words = |root, set, device| verdict(root, set, device).unwrap_err().to_string();
-        assert!(words(false, all, Ok(())).contains("root"));
-        let both = words(true, CapabilitySet::empty(), Ok(()));
+        evaluate_prerequisites(true, all, Ok(())).unwrap();
+        let message = |root, set, device| {
+            evaluate_prerequisites(root, set, device)
+                .unwrap_err()
+                .to_string()
+        };
+        assert!(message(false, all, Ok(())).contains("root"));
+        let both = message(true, CapabilitySet::empty(), Ok(()));
         assert!(
             both.contains("CAP_SYS_ADMIN") && both.contains("CAP_DAC_READ_SEARCH"),
             "{both}"
         );
-        let device = words(true, all, Err(io::ErrorKind::NotFound.into()));
+        let device = message(true, all, Err(io::ErrorKind::NotFound.into()));
         assert!(
             device.contains("/dev/fuse") && device.contains("modprobe") && !device.contains('\n'),
             "{device}"
@@ -185,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn dropping_the_capability_reaches_later_threads_and_no_others() {
+    fn dropped_capability_affects_only_later_child_threads() {
         let has = || {
             capabilities(None)
                 .unwrap()
@@ -201,9 +212,9 @@ mod tests {
         assert_eq!(has(), before);
     }
 
-    /// In a process of its own: the settings are the whole process's and inherited.
+    /// Runs in a separate process, because the settings are process-wide and inherited.
     #[test]
-    fn a_protected_process() {
+    fn protect_applies_process_settings() {
         testbed::require_root();
         const INSIDE: &str = "UNDERSTUDY_TEST_PROTECT";
         if std::env::var_os(INSIDE).is_some() {
@@ -230,7 +241,10 @@ mod tests {
         let this = std::env::current_exe().unwrap();
         let mut inside = std::process::Command::new(this);
         inside
-            .args(["--exact", "node::privilege::tests::a_protected_process"])
+            .args([
+                "--exact",
+                "node::privilege::tests::protect_applies_process_settings",
+            ])
             .env(INSIDE, "1");
         let output = inside.output().unwrap();
         assert!(
@@ -241,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latency_request_is_held() {
+    fn low_latency_request_succeeds() {
         testbed::require_root();
         if !Path::new("/dev/cpu_dma_latency").exists() {
             return testbed::skip("/dev/cpu_dma_latency is missing");

@@ -1,225 +1,238 @@
-//! The secondary: from the command line to a directory that follows a primary, and back.
+//! The lifecycle of a secondary: startup, replicating from a primary, and shutdown.
 
 use super::api::{
-    DONE, Kept, KeptTree, PendingCopy, PutBack, Recorded, Request, SCHEMA, Status, VerifyRequest,
-    View, Waived, say,
+    ConflictCopies, ConflictCopyInfo, DONE, EngineView, PendingCopy, RecordResponse, Request,
+    RestoreResponse, SCHEMA, Status, VerifyRequest, WaiveResponse, encode_response,
 };
-use super::follow::Follower;
 use super::identity::Identity;
 use super::listen::listen;
-use super::mount::{open_hidden, take_over};
-use super::options::{Listen, Outcome, ReceiveOptions};
-use super::over::{Over, ReadOnlyCover};
+use super::mount::{open_meta_dir, take_over};
+use super::mount_guard::{MountGuard, ReadOnlyCover};
+use super::options::{EngineResult, Listen, ReceiveOptions};
 use super::registry::Registry;
-use super::stop::{StopSignal, Wake};
-use super::{answers, control, keeping, out_of_band, rollback, underneath};
+use super::secondary::Secondary;
+use super::stop::{StopReason, StopSignal};
+use super::{conflict_commands, control, ctime_scan, handlers, out_of_band, rollback};
 use crate::activity_log::{self, ActivityLog};
-use crate::kept;
+use crate::conflict_copy;
 use crate::report::{EngineEvent, Failure, FailureKind, Reporter};
 use serde_json::Value;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(super) fn failed(dir: &Path, why: impl std::fmt::Display) -> Failure {
+pub(super) fn failed(dir: &Path, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("cannot receive into {}", dir.display()),
-        why.to_string(),
-        "see the log for what happened before",
+        err.to_string(),
+        "see the log for earlier errors",
     )
 }
 
-/// Runs a secondary until it is told to end.
-pub fn run(options: ReceiveOptions, report: Reporter) -> Outcome {
+/// Runs a secondary until it is asked to stop.
+pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     let tree = take_over(&options.dir, &report)?;
-    let stop = StopSignal::listen().map_err(|why| failed(&options.dir, why))?;
-    let registry = Registry::new(&options.places.state);
+    let stop = StopSignal::listen().map_err(|error| failed(&options.dir, error))?;
+    let registry = Registry::new(&options.dirs.state);
     let identity = Identity::load(&tree)?;
     registry.check(tree.path(), identity.as_ref().map(|identity| identity.set))?;
-    let hidden = open_hidden(&tree)?;
-    let root = tree.duplicate().map_err(|why| failed(&options.dir, why))?;
-    let spans = underneath::note_start(&hidden).map_err(|why| failed(&options.dir, why))?;
-    let (activity_log, _) = ActivityLog::open(&hidden, activity_log::Limits::default())
-        .map_err(|why| failed(&options.dir, why))?;
+    let meta_dir = open_meta_dir(&tree)?;
+    let root = tree
+        .duplicate()
+        .map_err(|error| failed(&options.dir, error))?;
+    let spans = ctime_scan::record_start(&meta_dir).map_err(|error| failed(&options.dir, error))?;
+    let (activity_log, _) = ActivityLog::open(&meta_dir, activity_log::Limits::default())
+        .map_err(|error| failed(&options.dir, error))?;
     if spans.is_empty() && identity.as_ref().is_some_and(|local| local.session > 0) {
-        out_of_band::check_emptied(&root, &hidden, &activity_log)
+        out_of_band::check_emptied(&root, &meta_dir, &activity_log)
             .map_err(|err| failed(&options.dir, err))?;
     }
-    kept::tidy(&hidden).map_err(|why| failed(&options.dir, why))?;
-    rollback::remove_stale(&hidden, identity.as_ref());
-    let over = Arc::new(Over::lay(tree.path(), options.places.aside(&options.name))?);
-    let follower = Follower::new(
+    conflict_copy::remove_unfinished(&meta_dir).map_err(|error| failed(&options.dir, error))?;
+    rollback::remove_stale(&meta_dir, identity.as_ref());
+    let guard = Arc::new(MountGuard::install(
+        tree.path(),
+        options.dirs.relocation_path(&options.name),
+    )?);
+    let secondary = Secondary::new(
         options.clone(),
         tree.path().to_path_buf(),
-        (root, hidden),
+        (root, meta_dir),
         activity_log,
         identity,
         registry,
         report.clone(),
     );
     if !spans.is_empty() {
-        follower
+        secondary
             .start_scan(spans)
             .map_err(|err| failed(&options.dir, err))?;
     }
-    stay_covered(&over, tree.path(), &follower, &stop).map_err(|why| failed(&options.dir, why))?;
-    let answering = follower.clone();
-    let control = control::Control::start(&options.places.run, &options.name, move |request| {
-        answer(&answering, request)
+    start_mount_guard(&guard, tree.path(), &secondary, &stop)
+        .map_err(|error| failed(&options.dir, error))?;
+    let control_secondary = secondary.clone();
+    let control = control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
+        handle_request(&control_secondary, request)
     });
     let outcome = control.and_then(|control| {
-        let outcome = serve(&options, &follower, &stop, &report);
+        let outcome = serve(&options, &secondary, &stop, &report);
         drop(control);
         outcome
     });
     if outcome.is_ok() {
-        underneath::note_stop(follower.hidden()).map_err(|why| failed(&options.dir, why))?;
+        ctime_scan::record_stop(secondary.meta_dir())
+            .map_err(|error| failed(&options.dir, error))?;
     }
-    over.let_go();
+    guard.release();
     for holder in ReadOnlyCover::remove_all(tree.path())? {
         report(EngineEvent::Notice(format!(
-            "{holder} still reads {}: it sees the directory as it was covered",
+            "{holder} still has {} open through the read-only cover",
             options.dir.display()
         )));
     }
     outcome
 }
 
-/// Whoever takes the cover off finds it there again.
-fn stay_covered(
-    over: &Arc<Over>,
+/// Starts the guard that restores the read-only covers whenever they are removed.
+fn start_mount_guard(
+    guard: &Arc<MountGuard>,
     dir: &Path,
-    follower: &Arc<Follower>,
+    secondary: &Arc<Secondary>,
     stop: &StopSignal,
 ) -> std::io::Result<()> {
-    let (telling, looking, wake, dir) = (
-        follower.clone(),
-        follower.clone(),
+    let (notify_secondary, scan_secondary, wake, dir) = (
+        secondary.clone(),
+        secondary.clone(),
         stop.sender(),
         dir.to_owned(),
     );
-    // What the primary sent lately is found as well, so nothing is kept aside: it may be all there is.
-    let bare = underneath::on_demand(follower.hidden().try_clone()?, move |span| {
-        looking.look_underneath(&[span], false)
-    })?;
-    over.watch(move |found| match found {
+    // The scan also finds the primary's recent changes, possibly only those, so no conflict copy is
+    // made.
+    let scan_requests =
+        ctime_scan::spawn_scanner(secondary.meta_dir().try_clone()?, move |span| {
+            scan_secondary.scan_out_of_band(&[span], false)
+        })?;
+    guard.watch(move |found| match found {
         Ok(found) => {
-            telling
+            notify_secondary
                 .status
-                .tell(found.words(&dir, false), "mount_put_back");
-            if found.bare {
-                // One that is asked for already begins later than this.
-                let _ = bare.try_send(Instant::now());
+                .add_notice(found.describe(&dir, false), "mount_put_back");
+            if found.was_exposed {
+                // If a scan is already queued, it starts later than this event and covers it.
+                let _ = scan_requests.try_send(Instant::now());
             }
         }
-        Err(failure) => drop(wake.send(Wake::Fatal(failure))),
+        Err(failure) => drop(wake.send(StopReason::Fatal(failure))),
     })
 }
 
 fn serve(
     options: &ReceiveOptions,
-    follower: &Arc<Follower>,
+    secondary: &Arc<Secondary>,
     stop: &StopSignal,
     report: &Reporter,
-) -> Outcome {
-    let listening = listen(follower.clone()).map_err(|why| {
-        let what = match &options.listen {
+) -> EngineResult {
+    let listening = listen(secondary.clone()).map_err(|err| {
+        let operation = match &options.listen {
             Listen::Address(address) => format!("cannot listen on {address}"),
-            Listen::Handed(_) => "cannot take connections from the daemon".to_owned(),
+            Listen::FromDaemon(_) => "cannot accept connections from the daemon".to_owned(),
         };
         Failure::new(
             FailureKind::Failed,
-            what,
-            why.to_string(),
-            "name an address of this node and a free port with --listen",
+            operation,
+            err.to_string(),
+            "specify an address of this node and a free port with --listen",
         )
     })?;
     report(EngineEvent::Ready);
-    follower.status.repeat();
+    secondary.status.report_again();
     let wake = loop {
         if let Some(wake) = stop.wait(Duration::from_secs(3600)) {
             break wake;
         }
     };
-    follower.end();
+    secondary.stop();
     listening.stop();
-    follower.close();
+    secondary.close();
     match wake {
-        Wake::Terminate => Ok(()),
-        Wake::Fatal(failure) => Err(failure),
+        StopReason::Terminate => Ok(()),
+        StopReason::Fatal(failure) => Err(failure),
     }
 }
 
-fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> {
-    let on_the_primary = |what: &str, cure: &str| {
+fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value, Failure> {
+    let primary_only = |operation: &str, advice: &str| {
         Err(Failure::new(
             FailureKind::Refused,
-            what,
+            operation,
             "this node is the secondary",
-            cure,
+            advice,
         ))
     };
     match request {
-        Request::Status {} => say(status(follower)),
-        Request::Watch { seen, wait_ms } => say(watch(follower, seen, answers::patience(wait_ms))),
-        Request::Seal {} => {
-            let failed = |why: String| {
+        Request::Status {} => encode_response(build_status(secondary)),
+        Request::Watch { seen, wait_ms } => encode_response(wait_for_view(
+            secondary,
+            seen,
+            handlers::watch_timeout(wait_ms),
+        )),
+        Request::Quiesce {} => {
+            let failed = |reason: String| {
                 Failure::new(
                     FailureKind::Failed,
-                    "cannot end the session",
-                    why,
-                    "end the engine",
+                    "cannot close the session",
+                    reason,
+                    "stop the engine",
                 )
             };
-            follower.seal().map_err(failed)?;
-            say(DONE)
+            secondary.close_session().map_err(failed)?;
+            encode_response(DONE)
         }
         Request::Record { change } => {
             let identity = Some(
-                follower
-                    .change(&change)
-                    .map_err(|why| answers::stale_change(&why))?,
+                secondary
+                    .apply_change(&change)
+                    .map_err(|reason| handlers::stale_change(&reason))?,
             );
-            say(Recorded {
+            encode_response(RecordResponse {
                 schema: SCHEMA,
                 identity,
             })
         }
-        Request::Kept {} => say(Kept {
+        Request::ListConflictCopies {} => encode_response(ConflictCopies {
             schema: SCHEMA,
-            kept: kept(follower),
-            consistent: follower.consistent(),
-            crash_consistent: follower.is_crash_consistent(),
-            last_sync: follower.identity().and_then(|identity| identity.last_sync),
-            pending: Vec::from_iter(has_pending_copy(follower).then(|| PendingCopy {
-                path: follower.options.dir.clone(),
-                error: follower.resync_blocked(),
+            kept: list_conflict_copies(secondary),
+            consistent: secondary.snapshot_status(),
+            crash_consistent: secondary.is_crash_consistent(),
+            last_sync: secondary.identity().and_then(|identity| identity.last_sync),
+            pending: Vec::from_iter(has_pending_copy(secondary).then(|| PendingCopy {
+                path: secondary.options.dir.clone(),
+                error: secondary.resync_blocked(),
             })),
         }),
-        Request::KeptExport { id, to } => say(keeping::export(
-            follower.hidden(),
-            (&id, &follower.options.dir),
+        Request::KeptExport { id, to } => encode_response(conflict_commands::export(
+            secondary.meta_dir(),
+            (&id, &secondary.options.dir),
             &to,
         )?),
         Request::KeptRemove { id } => {
-            let removed = keeping::remove(follower.hidden(), &id);
-            follower.status.changed();
-            removed.and(say(DONE))
+            let removed = conflict_commands::remove(secondary.meta_dir(), &id);
+            secondary.status.notify_watchers();
+            removed.and(encode_response(DONE))
         }
-        Request::KeptRestore { dry_run } => say(PutBack {
+        Request::KeptRestore { dry_run } => encode_response(RestoreResponse {
             schema: SCHEMA,
             dry_run,
-            put_back: follower.put_back(dry_run)?,
+            put_back: secondary.restore_snapshot(dry_run)?,
         }),
-        Request::KeptWaive { dry_run } => say(Waived {
+        Request::KeptWaive { dry_run } => encode_response(WaiveResponse {
             schema: SCHEMA,
             at_risk: Vec::from_iter(
-                (dry_run && has_pending_copy(follower))
-                    .then(|| keeping::data_at_risk(&follower.options.dir))
+                (dry_run && has_pending_copy(secondary))
+                    .then(|| conflict_commands::data_at_risk(&secondary.options.dir))
                     .flatten(),
             ),
-            waived: follower.waive_conflict_copy(dry_run).map_err(|err| {
+            waived: secondary.waive_conflict_copy(dry_run).map_err(|err| {
                 let hint = "check the file system of the directory";
                 Failure::new(
                     FailureKind::Failed,
@@ -229,73 +242,77 @@ fn answer(follower: &Arc<Follower>, request: Request) -> Result<Value, Failure> 
                 )
             })?,
         }),
-        Request::Sync {} => on_the_primary(
+        Request::Sync {} => primary_only(
             "cannot sync",
-            "ask on the primary: it makes both nodes flush",
+            "run the command on the primary, which flushes both nodes",
         ),
         Request::Verify(VerifyRequest { full: false, .. })
-        | Request::VerifyLook {}
+        | Request::VerifyPoll {}
         | Request::VerifyStop {}
-        | Request::VerifyRelease {} => on_the_primary(
+        | Request::VerifyRelease {} => primary_only(
             "cannot verify",
-            "ask on the primary: only there can be said what is on its way",
+            "run the command on the primary, which alone knows the changes in flight",
         ),
-        Request::Estimate {} | Request::Resync { .. } | Request::Verify(_) => {
-            on_the_primary("cannot resync", "ask on the primary: it sends")
-        }
-        Request::Fence {} | Request::Dial {} | Request::Degrade { .. } | Request::Renew { .. } => {
-            on_the_primary("cannot do that", "ask on the primary")
+        Request::Estimate {} | Request::Resync { .. } | Request::Verify(_) => primary_only(
+            "cannot resync",
+            "run the command on the primary, which sends the data",
+        ),
+        Request::Fence {}
+        | Request::ConnectNow {}
+        | Request::Degrade { .. }
+        | Request::Renew { .. } => {
+            primary_only("cannot handle this request", "send it to the primary")
         }
     }
 }
 
 /// Returns true if a conflict copy is outstanding, that is, if there is one to waive.
-fn has_pending_copy(follower: &Follower) -> bool {
+fn has_pending_copy(secondary: &Secondary) -> bool {
     let dry_run = true;
-    follower.waive_conflict_copy(dry_run) == Ok(true)
+    secondary.waive_conflict_copy(dry_run) == Ok(true)
 }
 
-fn kept(follower: &Follower) -> Vec<KeptTree> {
-    keeping::list(follower.hidden(), &follower.options.dir)
+fn list_conflict_copies(secondary: &Secondary) -> Vec<ConflictCopyInfo> {
+    conflict_commands::list(secondary.meta_dir(), &secondary.options.dir)
 }
 
-fn status(follower: &Arc<Follower>) -> Status {
-    let (line, since) = follower.status.get();
-    let (applied, objects) = follower.figures();
+fn build_status(secondary: &Arc<Secondary>) -> Status {
+    let (line, since) = secondary.status.get();
+    let (applied, objects) = secondary.metrics();
     Status {
-        name: follower.options.name.clone(),
+        name: secondary.options.name.clone(),
         role: "secondary".into(),
-        directory: follower.options.dir.clone(),
-        peer: follower.peer(),
-        transport: follower.transport(),
-        generation: follower.generation(),
-        consistent: follower.consistent(),
-        crash_consistent: follower.is_crash_consistent(),
-        kept: kept(follower),
+        directory: secondary.options.dir.clone(),
+        peer: secondary.peer(),
+        transport: secondary.transport(),
+        generation: secondary.generation(),
+        consistent: secondary.snapshot_status(),
+        crash_consistent: secondary.is_crash_consistent(),
+        kept: list_conflict_copies(secondary),
         counters: [
             ("applied".to_owned(), applied),
             ("objects".to_owned(), objects as u64),
         ]
         .into(),
-        ..answers::state(line, since)
+        ..handlers::base_status(line, since)
     }
 }
 
-fn watch(follower: &Arc<Follower>, seen: u64, patience: Duration) -> View {
-    let version = follower.status.wait(seen, patience);
-    let (line, since) = follower.status.get();
-    let session = follower.has_session();
-    View {
+fn wait_for_view(secondary: &Arc<Secondary>, seen: u64, timeout: Duration) -> EngineView {
+    let version = secondary.status.wait_for_change(seen, timeout);
+    let (line, since) = secondary.status.get();
+    let session = secondary.has_session();
+    EngineView {
         role: "secondary".into(),
         serving: true,
         session,
-        transport: follower.transport(),
+        transport: secondary.transport(),
         in_sync: session && line.reason_code == "in_sync",
-        over: follower.is_sealed(),
-        resync_blocked: follower.resync_blocked(),
-        told: follower.status.told(),
-        kept: keeping::newest(kept(follower)),
-        identity: follower.identity(),
-        ..answers::view(version, line, since)
+        is_retired: secondary.is_quiesced(),
+        resync_blocked: secondary.resync_blocked(),
+        notices: secondary.status.notices(),
+        kept: conflict_commands::summarize_newest(list_conflict_copies(secondary)),
+        identity: secondary.identity(),
+        ..handlers::base_view(version, line, since)
     }
 }

@@ -1,5 +1,5 @@
-//! Which replicas this node has, kept outside the data: so that a directory whose identity is
-//! gone (its disk is not mounted) is recognised as missing and not taken for an empty one.
+//! The registry of this node's replicas. It is stored outside the data, so that a directory whose
+//! disk is not mounted is recognised as missing instead of being mistaken for an empty one.
 
 use crate::limits::IDENTITY_FILE;
 use crate::report::{Failure, FailureKind};
@@ -12,16 +12,16 @@ use uuid::Uuid;
 
 const SCHEMA: u64 = 1;
 
-/// One replica of this node.
+/// The record of one replica on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
-    /// Form of the file.
+pub struct ReplicaRecord {
+    /// The version of the file format.
     pub schema: u64,
-    /// Name of the replica.
+    /// The replica's name.
     pub name: String,
-    /// Its directory, for reading; bytes that are no UTF-8 are replaced.
+    /// The replica's directory, for display. Invalid UTF-8 is replaced.
     pub dir: String,
-    /// Set it belongs to.
+    /// The replicated set to which it belongs.
     pub set: Uuid,
 }
 
@@ -32,14 +32,15 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// The registry in the state directory `state`; nothing is made before something is remembered.
+    /// Returns the registry in the state directory `state`. Nothing is created until a replica is
+    /// registered.
     pub fn new(state: &Path) -> Registry {
         Registry {
             records: state.join("replicas"),
         }
     }
 
-    /// File that holds the record of `dir`. `dir` is absolute and without symbolic links.
+    /// Returns the path of the record of `dir`, which must be canonical.
     pub fn path(&self, dir: &Path) -> PathBuf {
         let digest = blake3::hash(dir.as_os_str().as_bytes()).to_hex();
         self.records
@@ -47,33 +48,33 @@ impl Registry {
     }
 
     /// Records durably that `dir` is a replica of `set`.
-    pub fn remember(&self, name: &str, dir: &Path, set: Uuid) -> Result<(), Failure> {
-        let record = Record {
+    pub fn register(&self, name: &str, dir: &Path, set: Uuid) -> Result<(), Failure> {
+        let record = ReplicaRecord {
             schema: SCHEMA,
             name: name.to_owned(),
             dir: dir.to_string_lossy().into_owned(),
             set,
         };
-        if matches!(self.expected(dir), Ok(Some(known)) if known == record) {
+        if matches!(self.lookup(dir), Ok(Some(known)) if known == record) {
             return Ok(());
         }
-        let bytes = serde_json::to_vec(&record).expect("plain data becomes JSON");
+        let bytes = serde_json::to_vec(&record).expect("plain data always encodes as JSON");
         self.write(&self.path(dir), &bytes)
             .map_err(|error| self.failed("write", &error))
     }
 
-    /// The record of `dir`.
-    pub fn expected(&self, dir: &Path) -> Result<Option<Record>, Failure> {
-        self.record(&self.path(dir))
+    /// Returns the record of `dir`, or `None` if it is not registered.
+    pub fn lookup(&self, dir: &Path) -> Result<Option<ReplicaRecord>, Failure> {
+        self.read_record(&self.path(dir))
     }
 
-    fn record(&self, path: &Path) -> Result<Option<Record>, Failure> {
+    fn read_record(&self, path: &Path) -> Result<Option<ReplicaRecord>, Failure> {
         let bytes = match read(path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(self.failed("read", &error)),
         };
-        match serde_json::from_slice::<Record>(&bytes) {
+        match serde_json::from_slice::<ReplicaRecord>(&bytes) {
             Ok(record) if record.schema == SCHEMA => Ok(Some(record)),
             Ok(record) => Err(unreadable(
                 path,
@@ -83,11 +84,11 @@ impl Registry {
         }
     }
 
-    /// All records.
+    /// Returns all records, sorted by directory.
     ///
     /// # Errors
-    /// Their folder or one of them cannot be read. A missing folder holds none.
-    pub fn all(&self) -> Result<Vec<Record>, Failure> {
+    /// Fails if the registry or a record cannot be read. A missing registry counts as empty.
+    pub fn list(&self) -> Result<Vec<ReplicaRecord>, Failure> {
         let files = match fs::read_dir(&self.records) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             files => files.map_err(|error| self.failed("read", &error))?,
@@ -96,15 +97,15 @@ impl Registry {
             .flatten()
             .map(|file| file.path())
             .filter(|path| path.extension().is_some_and(|end| end == "json"));
-        let mut all: Vec<Record> = paths
-            .filter_map(|path| self.record(&path).transpose())
+        let mut all: Vec<ReplicaRecord> = paths
+            .filter_map(|path| self.read_record(&path).transpose())
             .collect::<Result<_, _>>()?;
         all.sort_by(|one, other| one.dir.cmp(&other.dir));
         Ok(all)
     }
 
-    /// Forgets `dir`; it need not be known.
-    pub fn forget(&self, dir: &Path) -> Result<(), Failure> {
+    /// Removes the record of `dir`, if there is one.
+    pub fn unregister(&self, dir: &Path) -> Result<(), Failure> {
         let removed =
             fs::remove_file(self.path(dir)).and_then(|()| File::open(&self.records)?.sync_all());
         match removed {
@@ -115,10 +116,10 @@ impl Registry {
         }
     }
 
-    /// Refuses `dir` when a replica should be there and `found`, the set of the identity in it,
-    /// is none.
+    /// Refuses `dir` if it is registered but has no identity. `found` is the set named in its
+    /// identity.
     pub fn check(&self, dir: &Path, found: Option<Uuid>) -> Result<(), Failure> {
-        let Some(record) = self.expected(dir)? else {
+        let Some(record) = self.lookup(dir)? else {
             return Ok(());
         };
         if found.is_some() {
@@ -128,11 +129,11 @@ impl Registry {
             FailureKind::Refused,
             format!("cannot use {}", dir.display()),
             format!(
-                "the replica `{}` should be there and its identity is missing",
+                "it is registered as replica `{}`, but its identity is missing",
                 record.name
             ),
             format!(
-                "mount the disk it is on; if the replica was deleted on purpose, remove {}",
+                "mount the disk that contains it; if the replica was deleted on purpose, remove {}",
                 self.path(dir).display()
             ),
         ))
@@ -151,15 +152,15 @@ impl Registry {
     }
 
     fn failed(&self, verb: &str, error: &io::Error) -> Failure {
-        let what = format!(
+        let operation = format!(
             "cannot {verb} the record of a replica in {}",
             self.records.display()
         );
         Failure::new(
             FailureKind::Failed,
-            what,
+            operation,
             error.to_string(),
-            "make the state directory writable, or name one with --state",
+            "make the state directory writable, or specify another one with --state",
         )
     }
 }
@@ -172,11 +173,11 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn unreadable(path: &Path, why: &str) -> Failure {
+fn unreadable(path: &Path, reason: &str) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("cannot use the record {}", path.display()),
-        why,
+        reason,
         "make sure that the disk of the replica is mounted, then remove that file",
     )
 }
@@ -186,32 +187,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remembers_and_forgets() {
+    fn replicas_can_be_registered_and_unregistered() {
         let temp = tempfile::tempdir().unwrap();
         let registry = Registry::new(&temp.path().join("state"));
         let (dir, set) = (Path::new("/some/dir"), Uuid::new_v4());
-        assert_eq!(registry.expected(dir).unwrap(), None);
-        registry.forget(dir).unwrap();
-        registry.remember("n", dir, set).unwrap();
-        registry.remember("n", dir, set).unwrap();
-        assert_eq!(registry.expected(dir).unwrap().unwrap().set, set);
-        assert_eq!(registry.expected(Path::new("/some")).unwrap(), None);
-        registry.forget(dir).unwrap();
-        assert_eq!(registry.expected(dir).unwrap(), None);
+        assert_eq!(registry.lookup(dir).unwrap(), None);
+        registry.unregister(dir).unwrap();
+        registry.register("n", dir, set).unwrap();
+        registry.register("n", dir, set).unwrap();
+        assert_eq!(registry.lookup(dir).unwrap().unwrap().set, set);
+        assert_eq!(registry.lookup(Path::new("/some")).unwrap(), None);
+        registry.unregister(dir).unwrap();
+        assert_eq!(registry.lookup(dir).unwrap(), None);
     }
 
     #[test]
-    fn a_missing_identity_is_refused_with_the_way_out() {
+    fn missing_identity_is_refused_with_a_hint() {
         let temp = tempfile::tempdir().unwrap();
         let registry = Registry::new(temp.path());
         let (dir, set) = (Path::new("/some/dir"), Uuid::new_v4());
         registry.check(dir, None).unwrap();
-        registry.remember("n", dir, set).unwrap();
+        registry.register("n", dir, set).unwrap();
         registry.check(dir, Some(set)).unwrap();
         let failure = registry.check(dir, None).unwrap_err();
         assert_eq!(failure.kind, FailureKind::Refused);
         assert!(
-            failure.cure.contains(registry.path(dir).to_str().unwrap()),
+            failure.hint.contains(registry.path(dir).to_str().unwrap()),
             "{failure}"
         );
         fs::remove_file(registry.path(dir)).unwrap();
@@ -219,11 +220,11 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_record_is_no_absent_one() {
+    fn damaged_record_is_an_error() {
         let temp = tempfile::tempdir().unwrap();
         let registry = Registry::new(temp.path());
         let dir = Path::new("/some/dir");
-        registry.remember("n", dir, Uuid::new_v4()).unwrap();
+        registry.register("n", dir, Uuid::new_v4()).unwrap();
         fs::write(registry.path(dir), "{").unwrap();
         assert!(registry.check(dir, None).is_err());
     }

@@ -1,13 +1,16 @@
-//! The state from before an unfinished resync: kept while the resync runs, put back on request, or dropped at the end.
+//! The lifecycle of the pre-resync snapshot. It is maintained while a resync runs, restored on
+//! request if the resync is interrupted, and dropped when the resync completes.
 
 use super::consistency::{self, FlushRecord, SnapshotPlan};
-use super::offline::Offline;
+use super::offline::OfflineReplica;
+use crate::conflict_copy::snapshot::{
+    self, Consistency, PreResyncSnapshot, RollbackReport, Stage, UndoHeader,
+};
 use crate::faults::step;
 use crate::id::ObjectId;
-use crate::identity::{Identity, boot_id, hidden_directory};
-use crate::kept::consistent::{self, Consistency, Keep, Restored, Stage, UndoHeader};
-use crate::objects::{Objects, Saver};
-use crate::report::{Data, Failure, FailureKind};
+use crate::identity::{Identity, boot_id, create_meta_dir};
+use crate::objects::{Objects, SnapshotWriter};
+use crate::report::{DataState, Failure, FailureKind};
 use rustix::fd::{AsFd, OwnedFd};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -20,52 +23,52 @@ fn is_out_of_space(err: &io::Error) -> bool {
     )
 }
 
-/// Creates the pre-resync snapshot for a session with a primary of generation `follows`. `own` is
-/// the identity of this replica before the session.
+/// Creates the pre-resync snapshot for a session with a primary of generation `source_generation`.
+/// `local` is the identity of this replica before the session.
 ///
 /// # Errors
 /// A stale snapshot cannot be removed, or the new one cannot be created for a reason other than a
 /// full disk. The session must then be refused, which leaves the copy usable.
-pub(super) fn before_session(
-    hidden: &OwnedFd,
+pub(super) fn prepare_snapshot(
+    meta_dir: &OwnedFd,
     root: &OwnedFd,
-    own: Option<&Identity>,
-    (follows, lost_power): (Uuid, bool),
+    local: Option<&Identity>,
+    (source_generation, lost_power): (Uuid, bool),
     budget: Option<u64>,
 ) -> io::Result<()> {
     let boot = boot_id().unwrap_or_default();
-    let record = FlushRecord::load(hidden);
+    let record = FlushRecord::load(meta_dir);
     let (generation, consistency, is_flushed) =
-        match consistency::plan_snapshot(own, record.as_ref(), &boot, lost_power) {
+        match consistency::plan_snapshot(local, record.as_ref(), &boot, lost_power) {
             SnapshotPlan::Continue => return Ok(()),
-            SnapshotPlan::NoData => return consistent::discard(hidden),
+            SnapshotPlan::NoData => return snapshot::discard(meta_dir),
             SnapshotPlan::Create {
                 generation,
                 consistency,
                 is_flushed,
             } => (generation, consistency, is_flushed),
         };
-    consistent::discard(hidden)?;
+    snapshot::discard(meta_dir)?;
     let budget = match budget {
         Some(0) => return Ok(()),
         Some(budget) => budget,
-        None => consistent::usual_budget(root)?,
+        None => snapshot::default_budget(root)?,
     };
     let header = UndoHeader {
         id: Uuid::new_v4(),
         stage: Stage::Prepared,
         generation,
-        follows,
-        since: super::answers::rfc3339(std::time::SystemTime::now()),
+        source_generation,
+        since: super::handlers::rfc3339(std::time::SystemTime::now()),
         boot: if is_flushed { String::new() } else { boot },
         budget,
         consistency,
     };
-    match consistent::prepare(hidden, header) {
+    match snapshot::prepare(meta_dir, header) {
         // Only the resync can free space here, by applying the primary's deletions.
         Err(err) if is_out_of_space(&err) => {
             tracing::warn!(%err, "failed to create the pre-resync snapshot; the resync runs without one");
-            consistent::discard(hidden)
+            snapshot::discard(meta_dir)
         }
         other => other,
     }
@@ -76,24 +79,25 @@ pub(super) fn before_session(
 ///
 /// # Errors
 /// The snapshot can neither be maintained nor safely dropped, so the session must apply nothing.
-pub(super) fn keep_on(
+pub(super) fn activate_snapshot(
     objects: &Objects,
-    hidden: &OwnedFd,
+    meta_dir: &OwnedFd,
     budget: Option<u64>,
 ) -> Result<(), String> {
-    let ready = || {
-        objects.write_old_times(0);
+    let flush_tree = || {
+        objects.write_pending_mtimes(0);
         crate::sys::syncfs(objects.root())
     };
-    let keep = match Keep::open(hidden, &boot_id().unwrap_or_default(), ready) {
-        Ok(keep) => keep,
+    let writer = match PreResyncSnapshot::open(meta_dir, &boot_id().unwrap_or_default(), flush_tree)
+    {
+        Ok(writer) => writer,
         Err(err)
             if err.kind() == ErrorKind::InvalidData
                 || is_out_of_space(&err)
                 || budget == Some(0) =>
         {
             tracing::warn!(%err, "failed to open the pre-resync snapshot; the resync runs without it");
-            discard(hidden).map_err(|err| {
+            discard_in_background(meta_dir).map_err(|err| {
                 format!("failed to remove an unusable pre-resync snapshot: {err}; check the disk")
             })?;
             None
@@ -106,17 +110,17 @@ pub(super) fn keep_on(
             ));
         }
     };
-    objects.set_keep(keep.map(|keep| keep as Arc<dyn Saver>));
+    objects.set_snapshot_writer(writer.map(|writer| writer as Arc<dyn SnapshotWriter>));
     Ok(())
 }
 
 /// Invalidates the snapshot durably and frees its space in the background.
-fn discard(hidden: &OwnedFd) -> io::Result<()> {
-    consistent::discard(hidden)?;
-    let hidden = rustix::io::dup(hidden)?;
+fn discard_in_background(meta_dir: &OwnedFd) -> io::Result<()> {
+    snapshot::discard(meta_dir)?;
+    let meta_dir = rustix::io::dup(meta_dir)?;
     let work = move || {
-        if let Err(why) = consistent::tidy(&hidden) {
-            tracing::warn!(%why, "what was kept of the old state is removed at the next start");
+        if let Err(err) = snapshot::remove_discarded(&meta_dir) {
+            tracing::warn!(%err, "failed to delete the discarded pre-resync snapshot; the next start retries");
         }
     };
     std::thread::Builder::new()
@@ -126,147 +130,152 @@ fn discard(hidden: &OwnedFd) -> io::Result<()> {
 }
 
 /// Removes a snapshot whose deletion was interrupted. Called when a secondary starts.
-pub(super) fn remove_stale(hidden: &OwnedFd, identity: Option<&Identity>) {
-    let is_stale = identity.is_some_and(|identity| identity.data() != Data::Inconsistent);
+pub(super) fn remove_stale(meta_dir: &OwnedFd, identity: Option<&Identity>) {
+    let is_stale = identity.is_some_and(|identity| identity.data() != DataState::Inconsistent);
     let discarded = if is_stale {
-        consistent::discard(hidden)
+        snapshot::discard(meta_dir)
     } else {
         Ok(())
     };
-    if let Err(err) = discarded.and_then(|()| Ok(consistent::tidy(hidden)?)) {
+    if let Err(err) = discarded.and_then(|()| Ok(snapshot::remove_discarded(meta_dir)?)) {
         tracing::warn!(%err, "failed to remove a stale pre-resync snapshot; the next session retries");
     }
 }
 
 /// Drops the snapshot and the flush record. The identity must already record durably that the copy
 /// is up to date: at the end of a resync, or when this node becomes primary.
-pub(super) fn drop_kept(objects: Option<&Objects>, hidden: &OwnedFd) {
+pub(super) fn drop_snapshot(objects: Option<&Objects>, meta_dir: &OwnedFd) {
     if let Some(objects) = objects {
-        objects.set_keep(None);
+        objects.set_snapshot_writer(None);
     }
-    if let Err(err) = discard(hidden) {
+    if let Err(err) = discard_in_background(meta_dir) {
         tracing::warn!(%err, "failed to remove the pre-resync snapshot; the next session retries");
     }
-    if let Err(err) = FlushRecord::remove(hidden) {
+    if let Err(err) = FlushRecord::remove(meta_dir) {
         tracing::warn!(%err, "failed to remove the record of the last clean stop");
     }
 }
 
-fn refused(why: impl Into<String>, cure: &str) -> Failure {
+fn restore_refused(reason: impl Into<String>, hint: &str) -> Failure {
     Failure::new(
         FailureKind::Refused,
-        "cannot put the last consistent state back",
-        why,
-        cure,
+        "cannot restore the pre-resync snapshot",
+        reason,
+        hint,
     )
 }
 
 /// Checks that the replica has a snapshot to roll back to, and returns its identity.
-pub(super) fn may_put_back(
-    hidden: &OwnedFd,
+pub(super) fn check_restorable(
+    meta_dir: &OwnedFd,
     identity: Option<Identity>,
 ) -> Result<Identity, Failure> {
-    let found = consistent::look(hidden).map_err(|why| {
-        refused(
-            why.to_string(),
-            "finish the resync, or accept the data as it is",
+    let stored_header = snapshot::read_header(meta_dir).map_err(|cause| {
+        restore_refused(
+            cause.to_string(),
+            "complete the resync, or accept the data as it is",
         )
     })?;
-    let cure = "finish the resync: start the node that has the data";
-    let Some(identity) = identity.filter(|identity| identity.data() == Data::Inconsistent) else {
-        return Err(refused(
-            "no resync of this copy was cut off",
-            "`understudy status` says what the data here is",
+    let hint = "complete the resync by starting the node that has the data";
+    let Some(identity) = identity.filter(|identity| identity.data() == DataState::Inconsistent)
+    else {
+        return Err(restore_refused(
+            "this copy has no interrupted resync",
+            "run `understudy status` to see the state of the local data",
         ));
     };
-    match found.map(|header| (header.stage, header.generation)) {
-        None => Err(refused("none is kept", cure)),
-        Some((Stage::GivenUp(why), _)) => Err(refused(format!("it was given up: {why}"), cure)),
-        Some((_, generation)) if generation != identity.current => Err(refused(
-            "what is kept is of another generation than this copy",
-            cure,
+    match stored_header.map(|header| (header.stage, header.generation)) {
+        None => Err(restore_refused("there is no snapshot", hint)),
+        Some((Stage::Abandoned(cause), _)) => Err(restore_refused(
+            format!("the snapshot was abandoned: {cause}"),
+            hint,
         )),
-        Some((Stage::Prepared | Stage::Keeping, _)) => Ok(identity),
+        Some((_, generation)) if generation != identity.current => Err(restore_refused(
+            "the snapshot belongs to a different generation than this copy",
+            hint,
+        )),
+        Some((Stage::Prepared | Stage::Recording, _)) => Ok(identity),
     }
 }
 
 /// Rolls the replica `identity` back to its snapshot. `store` changes the identity durably.
 ///
 /// After a crash or an error at any step, the rollback can be repeated or the resync can resume.
-pub(super) fn put_back(
+pub(super) fn restore_snapshot(
     objects: &Objects,
-    hidden: &OwnedFd,
+    meta_dir: &OwnedFd,
     identity: &Identity,
     mut store: impl FnMut(&dyn Fn(&mut Identity)) -> Result<(), Failure>,
-) -> Result<Restored, Failure> {
+) -> Result<RollbackReport, Failure> {
     // The activity log does not cover the changes below. If the primary returns before they are
     // complete, the resync must compare everything.
-    store(&Identity::counts_no_more)?;
-    objects.write_old_times(0);
-    objects.set_keep(None);
-    let failed = |why: io::Error| {
-        let cure = "correct that and say it again: it goes on where it was";
+    store(&Identity::require_full_resync)?;
+    objects.write_pending_mtimes(0);
+    objects.set_snapshot_writer(None);
+    let failed = |cause: io::Error| {
+        let hint = "correct the cause and repeat the command; it resumes where it stopped";
         Failure::new(
             FailureKind::Failed,
-            "cannot put the last consistent state back",
-            why.to_string(),
-            cure,
+            "cannot restore the pre-resync snapshot",
+            cause.to_string(),
+            hint,
         )
     };
-    let done = consistent::put_back(objects.root(), hidden).map_err(failed)?;
-    // What was removed and is there again is known by no id.
+    let report = snapshot::roll_back(objects.root(), meta_dir).map_err(failed)?;
+    // Restored objects have no valid IDs, so the object table must be cleared.
     objects
         .clear()
         .and_then(|()| objects.table.commit(ObjectId(0)))
         .map_err(failed)?;
-    let consistency = if done.crash_consistent {
+    let consistency = if report.crash_consistent {
         Consistency::Crash
     } else {
         Consistency::Full
     };
     FlushRecord::new(identity, consistency)
-        .store(hidden)
+        .store(meta_dir)
         .and_then(|()| Ok(step("rollback-record")?))
         .map_err(failed)?;
-    store(&|identity| identity.put_back(done.follows))?;
+    store(&|identity| identity.record_rollback(report.source_generation))?;
     tracing::warn!(
-        names = done.names,
-        objects = done.objects,
-        bytes = done.bytes,
-        "the last consistent state was put back on request"
+        names = report.names,
+        objects = report.objects,
+        bytes = report.bytes,
+        "restored the pre-resync snapshot on request"
     );
-    if let Err(err) = discard(hidden) {
+    if let Err(err) = discard_in_background(meta_dir) {
         tracing::warn!(%err, "failed to remove the restored snapshot; the next session retries");
     }
-    Ok(done)
+    Ok(report)
 }
 
-impl Offline {
-    /// Puts the state from before an unfinished resync back; with `dry_run` only says whether that can be done.
+impl OfflineReplica {
+    /// Restores the snapshot from before an interrupted resync. With `dry_run`, only checks that
+    /// this is possible and returns `None`.
     ///
     /// # Errors
-    /// No such state is kept for this replica, or the disk fails on the way.
-    pub fn put_back(&mut self, dry_run: bool) -> Result<Option<Restored>, Failure> {
-        let failed = |why: io::Error| {
+    /// This replica has no usable snapshot, or a disk error occurs during the rollback.
+    pub fn restore_snapshot(&mut self, dry_run: bool) -> Result<Option<RollbackReport>, Failure> {
+        let failed = |cause: io::Error| {
             Failure::new(
                 FailureKind::Failed,
-                "cannot put the last consistent state back",
-                why.to_string(),
+                "cannot restore the pre-resync snapshot",
+                cause.to_string(),
                 "see the log",
             )
         };
-        let hidden = hidden_directory(self.tree()).map_err(failed)?;
-        let identity = may_put_back(&hidden, self.identity().cloned())?;
+        let meta_dir = create_meta_dir(self.tree()).map_err(failed)?;
+        let identity = check_restorable(&meta_dir, self.identity().cloned())?;
         if dry_run {
             return Ok(None);
         }
         let root = self.tree().as_fd().try_clone_to_owned().map_err(failed)?;
-        let objects = Objects::open(root, &hidden).map_err(failed)?;
-        let done = put_back(&objects, &hidden, &identity, |change| self.store(change))?;
+        let objects = Objects::open(root, &meta_dir).map_err(failed)?;
+        let report = restore_snapshot(&objects, &meta_dir, &identity, |change| self.store(change))?;
         // The next start must not mistake the rollback for an out-of-band modification.
-        if let Err(err) = super::underneath::note_stop(&hidden) {
+        if let Err(err) = super::ctime_scan::record_stop(&meta_dir) {
             tracing::warn!(%err, "failed to record the end of the rollback");
         }
-        Ok(Some(done))
+        Ok(Some(report))
     }
 }

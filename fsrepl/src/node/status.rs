@@ -1,35 +1,37 @@
-//! What a replica is doing and why: kept in one place, printed at every change, answered to `status`.
+//! The current state of a replica and the reason for it. Every change is reported, and `status`
+//! requests are served from here.
 
-use crate::limits::TOLD;
-use crate::report::{Data, EngineEvent, Reporter, State, StateLine, Told};
+use crate::limits::MAX_BUFFERED_EVENTS;
+use crate::report::{DataState, EngineEvent, EngineNotice, Reporter, State, StateLine};
 use parking_lot::{Condvar, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-/// State of one replica on this node.
+/// The status of one replica on this node.
 pub struct StatusCell {
     line: Mutex<(StateLine, SystemTime)>,
     report: Reporter,
-    /// What happened lately that is no state.
-    told: Mutex<Vec<Told>>,
-    /// Counts what a cluster wants to know of, and wakes who waits for the next.
-    news: (Mutex<u64>, Condvar),
+    /// Recent notices, which are events that do not change the state.
+    notices: Mutex<Vec<EngineNotice>>,
+    /// A counter of the changes that are relevant to the cluster, and the condition variable on
+    /// which watchers wait.
+    version: (Mutex<u64>, Condvar),
 }
 
 impl StatusCell {
-    /// Starts in `state`, and reports it.
+    /// Creates the cell with the initial state `line`, and reports that state.
     pub fn new(report: Reporter, line: StateLine) -> StatusCell {
         report(EngineEvent::State(line.clone()));
         StatusCell {
             line: Mutex::new((line, SystemTime::now())),
             report,
-            told: Mutex::default(),
-            news: (Mutex::new(1), Condvar::new()),
+            notices: Mutex::default(),
+            version: (Mutex::new(1), Condvar::new()),
         }
     }
 
-    /// Changes the state; reported if anything about it is new.
-    pub fn set(&self, state: State, data: Data, reason: impl Into<String>, code: &str) {
-        self.put(StateLine {
+    /// Sets the state, and reports it if it has changed.
+    pub fn set(&self, state: State, data: DataState, reason: impl Into<String>, code: &str) {
+        self.set_line(StateLine {
             state,
             data,
             reason: reason.into(),
@@ -38,68 +40,77 @@ impl StatusCell {
         });
     }
 
-    /// The same of a whole line.
-    pub fn put(&self, line: StateLine) {
+    /// Like [`StatusCell::set`], for a complete state line.
+    pub fn set_line(&self, line: StateLine) {
         self.update(|_| line);
     }
 
-    /// The same of a line that is made from the present one, while nobody else changes that.
-    pub fn update(&self, make: impl FnOnce(&StateLine) -> StateLine) {
+    /// Like [`StatusCell::set`], but derives the new line from the current one while holding the
+    /// lock.
+    pub fn update(&self, derive: impl FnOnce(&StateLine) -> StateLine) {
         let mut current = self.line.lock();
-        let line = make(&current.0);
+        let line = derive(&current.0);
         if current.0 == line {
             return;
         }
         *current = (line.clone(), SystemTime::now());
-        // Under the lock, so that lines come out in the order of the changes.
+        // Report under the lock, so that lines appear in the order of the changes.
         (self.report)(EngineEvent::State(line));
         drop(current);
-        self.changed();
+        self.notify_watchers();
     }
 
-    /// Something has happened that people should know of, and is over.
-    pub fn tell(&self, text: String, code: &str) {
+    /// Reports and records a one-off event that is of interest to the operator.
+    pub fn add_notice(&self, text: String, code: &str) {
         (self.report)(EngineEvent::Notice(text.clone()));
-        let mut told = self.told.lock();
-        if told.len() == TOLD {
-            told.remove(0);
+        let mut notices = self.notices.lock();
+        if notices.len() == MAX_BUFFERED_EVENTS {
+            notices.remove(0);
         }
         let time = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
-        told.push(Told {
+        notices.push(EngineNotice {
             time,
             text,
             code: code.to_owned(),
         });
-        drop(told);
-        self.changed();
+        drop(notices);
+        self.notify_watchers();
     }
 
-    /// The last of them.
-    pub fn told(&self) -> Vec<Told> {
-        self.told.lock().clone()
+    /// Returns the most recent notices, oldest first.
+    pub fn notices(&self) -> Vec<EngineNotice> {
+        self.notices.lock().clone()
     }
 
-    /// Something that is no change of state: the identity, a session.
-    pub fn changed(&self) {
-        *self.news.0.lock() += 1;
-        self.news.1.notify_all();
+    /// Wakes the watchers. Call it directly for changes outside the state line, such as to the
+    /// identity or the session.
+    pub fn notify_watchers(&self) {
+        *self.version.0.lock() += 1;
+        self.version.1.notify_all();
     }
 
-    /// Waits until there is news after number `seen`, at most `patience`; the number of the latest.
-    pub fn wait(&self, seen: u64, patience: Duration) -> u64 {
-        let until = Instant::now() + patience;
-        let mut news = self.news.0.lock();
-        while *news == seen && !self.news.1.wait_until(&mut news, until).timed_out() {}
-        *news
+    /// Waits up to `timeout` for the version to differ from `seen`. Returns the current version.
+    pub fn wait_for_change(&self, seen: u64, timeout: Duration) -> u64 {
+        let deadline = Instant::now() + timeout;
+        let mut version = self.version.0.lock();
+        while *version == seen
+            && !self
+                .version
+                .1
+                .wait_until(&mut version, deadline)
+                .timed_out()
+        {}
+        *version
     }
 
-    /// Says the state again: who waits for it after `ready` must not miss what came before.
-    pub fn repeat(&self) {
+    /// Reports the current state again, so that a client that starts reading after `ready` does not
+    /// miss it.
+    pub fn report_again(&self) {
         let current = self.line.lock();
         (self.report)(EngineEvent::State(current.0.clone()));
     }
 
-    /// The state and since when.
+    /// Returns the current state and the time of its last change.
     pub fn get(&self) -> (StateLine, SystemTime) {
         self.line.lock().clone()
     }

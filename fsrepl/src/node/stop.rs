@@ -1,4 +1,4 @@
-//! What ends an engine: a signal, or a failure that it cannot go on after.
+//! The events that stop an engine: a signal or a fatal error.
 
 use crate::report::Failure;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
@@ -7,49 +7,50 @@ use signal_hook::iterator::Signals;
 use std::io;
 use std::time::Duration;
 
-/// Why the engine wakes up.
+/// The reason why the engine must stop.
 #[derive(Debug)]
-pub enum Wake {
-    /// The operator wants it to end.
+pub enum StopReason {
+    /// A termination signal was received.
     Terminate,
-    /// It cannot go on.
+    /// An unrecoverable error occurred.
     Fatal(Failure),
 }
 
-/// Waits for the end.
+/// Receives the requests to stop the engine.
 pub struct StopSignal {
-    wakes: Receiver<Wake>,
-    sender: Sender<Wake>,
+    receiver: Receiver<StopReason>,
+    sender: Sender<StopReason>,
 }
 
 impl StopSignal {
-    /// From now on SIGTERM, SIGINT and SIGHUP end the engine in order instead of killing it.
+    /// Installs handlers so that SIGTERM, SIGINT and SIGHUP shut the engine down cleanly instead of
+    /// killing it.
     pub fn listen() -> io::Result<StopSignal> {
-        let (sender, wakes) = bounded(16);
+        let (sender, receiver) = bounded(16);
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
         let forward = sender.clone();
         std::thread::Builder::new()
             .name("signals".into())
             .spawn(move || {
                 for _ in signals.forever() {
-                    // Full means that the end is on its way already.
-                    let _ = forward.try_send(Wake::Terminate);
+                    // If the channel is full, a shutdown is already pending.
+                    let _ = forward.try_send(StopReason::Terminate);
                 }
             })?;
-        Ok(StopSignal { wakes, sender })
+        Ok(StopSignal { receiver, sender })
     }
 
-    /// For threads that find that the engine cannot go on.
-    pub fn sender(&self) -> Sender<Wake> {
+    /// Returns a sender with which other threads report fatal errors.
+    pub fn sender(&self) -> Sender<StopReason> {
         self.sender.clone()
     }
 
-    /// Waits until something ends the engine, at most `patience`.
-    pub fn wait(&self, patience: Duration) -> Option<Wake> {
-        match self.wakes.recv_timeout(patience) {
-            Ok(wake) => Some(wake),
+    /// Waits up to `timeout` for a stop request. Returns `None` if there is none.
+    pub fn wait(&self, timeout: Duration) -> Option<StopReason> {
+        match self.receiver.recv_timeout(timeout) {
+            Ok(reason) => Some(reason),
             Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => Some(Wake::Terminate),
+            Err(RecvTimeoutError::Disconnected) => Some(StopReason::Terminate),
         }
     }
 }

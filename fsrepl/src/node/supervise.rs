@@ -1,31 +1,34 @@
-//! The primary's connection to its secondary, for as long as the engine lives: connect, resync, mirror, and
-//! when the secondary is lost, record that durably before anything is acknowledged without it.
+//! Supervises the primary's connection to its secondary for the lifetime of the engine.
+//!
+//! The supervisor connects, resyncs and then mirrors. If the secondary is lost, it records that
+//! durably before any write is acknowledged without it.
 
-mod alone;
+mod degraded;
 mod keepalive;
 
-use super::connect::{Bulk, Connected, Fault, Opening, connect};
+use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect};
 use super::faults;
 use super::identity::{Activity, Identity, Origin, Side, boot_id};
 use super::options::{Ack, MountOptions};
 use super::status::StatusCell;
-use super::stop::Wake;
-use crate::activity_log::{ActivityLog, MarkKey};
-use crate::apply::Volume;
+use super::stop::StopReason;
+use crate::activity_log::{ActivityLog, RegionKey};
+use crate::apply::ReplicatedDir;
 use crate::arbiter::Arbiter;
 use crate::event_flag::EventFlag;
 use crate::id::ObjectId;
 use crate::limits::{
-    BUSY_PATIENCE, CHECKPOINT_NUMBERS, CHECKPOINT_PATIENCE, HELLO_DIRTY_REGIONS, LAZY_TIMES,
-    RECONNECT_FIRST, RECONNECT_MOST, RESYNC_STUCK_PAUSE, RETRY_IS_NEWS,
+    BUSY_TIMEOUT, CHECKPOINT_SEQUENCE_TIMEOUT, CHECKPOINT_TIMEOUT, HELLO_DIRTY_REGIONS,
+    LAZY_MTIME_DELAY, RECONNECT_MAX_DELAY, RECONNECT_MIN_DELAY, RESYNC_STALL_BACKOFF,
+    RETRY_REPORT_DELAY,
 };
-use crate::objects::Lazy;
+use crate::objects::Housekeeper;
 use crate::op::{Op, kind};
-use crate::replica::mode::PEER_STILL;
+use crate::replica::mode::PEER_STALLED;
 use crate::replica::primary::{Lost, Mode, Primary};
 use crate::replica::{Compare, Refusal, Welcome};
-use crate::report::{Data, Failure, FailureKind, State, StateLine};
-use crate::resync::{Doing, Plan, Progress, Sync};
+use crate::report::{DataState, Failure, FailureKind, State, StateLine};
+use crate::resync::{Plan, Progress, ResyncActivity, ResyncSource};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
@@ -36,49 +39,54 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Why a replica gives up a secondary that follows.
-const DIRECTORY_LOST: &str = "another directory of the module goes on without the secondary";
-/// Code of a loss: the resync stood still.
-const STUCK: &str = "resync_stuck";
+/// The reason for disconnecting a healthy secondary because another directory of the module has
+/// lost it.
+const DIRECTORY_LOST: &str = "another directory of the module has lost the secondary";
+/// The reason code for a stalled resync.
+const RESYNC_STUCK: &str = "resync_stuck";
 
-/// What the threads of a primary share.
-pub(super) struct Shared {
+/// The state that the threads of a primary share.
+pub(super) struct PrimaryShared {
     pub options: MountOptions,
-    pub volume: Arc<Volume>,
+    pub volume: Arc<ReplicatedDir>,
     pub primary: Arc<Primary>,
     pub activity_log: Arc<ActivityLog>,
     pub root: OwnedFd,
     pub identity: Mutex<Identity>,
     pub arbiter: Arc<dyn Arbiter>,
-    /// All replies are held, since then and for this reason.
-    pub holding: Mutex<Option<(Instant, String)>>,
-    /// A replica of the same module went on from this generation without its secondary: this one does too.
-    pub renewing: Mutex<Option<Uuid>>,
-    /// This node may no longer serve: nothing is acknowledged.
+    /// The start time and the reason, while I/O is suspended.
+    pub suspension: Mutex<Option<(Instant, String)>>,
+    /// The generation from which another engine of the same module has continued degraded. This
+    /// engine must do the same.
+    pub renew_from: Mutex<Option<Uuid>>,
+    /// True if this node may no longer serve. No request is acknowledged.
     pub fenced: AtomicBool,
     pub status: StatusCell,
     pub progress: Mutex<Option<Arc<Progress>>>,
-    pub ending: AtomicBool,
-    /// Of this process.
+    pub stopping: AtomicBool,
+    /// The ID of this engine process.
     pub incarnation: Uuid,
-    /// This machine went down while the pair was in sync, and the other side has not been seen since.
+    /// True if this machine crashed or lost power while the pair was in sync, and the pair has not
+    /// been in sync since.
     pub lost_power: AtomicBool,
     /// A flush has failed, so the page cache may hold data that is not on disk. A resync sends
     /// that data to the secondary, but does not write it locally.
     pub has_failed_flush: AtomicBool,
-    /// Rings when a checkpoint is due at once.
+    /// Set to request an immediate checkpoint.
     pub checkpoint_due: EventFlag,
     /// The next session compares everything. Set by a verify, after it has preserved what differs.
-    pub full_wanted: AtomicBool,
-    /// The directory is mounted.
+    pub full_resync_requested: AtomicBool,
+    /// True while the directory is mounted.
     pub mounted: AtomicBool,
-    /// The application may use the directory: from here on this node never waits for the secondary.
+    /// True once the application may use the directory. From then on, this node never waits for the
+    /// secondary to connect.
     pub serving: AtomicBool,
-    /// Rings when the secondary is worth another try, and when this node stops.
+    /// Set to retry the connection immediately, and when this node stops.
     pub retry: EventFlag,
-    /// The connection for questions, between a resync and the end of its session, while nobody asks.
-    pub bulk: Mutex<Option<Bulk>>,
-    /// What `verify` does, or has found last.
+    /// The bulk connection, from the end of the resync until the end of the session. It is `None`
+    /// while in use.
+    pub bulk: Mutex<Option<BulkClient>>,
+    /// The running or most recent `verify` job.
     pub verify: super::verify_job::VerifySlot,
     /// Writes back the dirty pages of shared mappings while the directory is mounted.
     pub writeback: super::writeback::Writeback,
@@ -86,14 +94,14 @@ pub(super) struct Shared {
     pub out_of_band: super::out_of_band::OutOfBand,
 }
 
-/// What the first contact brought.
-pub(super) enum First {
-    /// The secondary follows: the application may start.
-    Agreed,
+/// The result of the first contact with the secondary.
+pub(super) enum FirstContact {
+    /// The secondary has accepted the session, so the application may start.
+    Accepted,
 }
 
-impl Shared {
-    /// Changes the identity, on disk before in memory.
+impl PrimaryShared {
+    /// Changes the identity. The change is durable before it becomes visible in memory.
     pub fn store_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), Failure> {
         let mut identity = self.identity.lock();
         let mut next = identity.clone();
@@ -104,7 +112,7 @@ impl Shared {
         next.store(&self.root)?;
         *identity = next;
         drop(identity);
-        self.status.changed();
+        self.status.notify_watchers();
         Ok(())
     }
 
@@ -119,9 +127,9 @@ impl Shared {
         crate::sys::syncfs(&self.root).inspect_err(|err| {
             tracing::error!(%err, "cannot flush the replicated directory; its unflushed writes may be lost");
             self.has_failed_flush.store(true, SeqCst);
-            self.activity_log.begin().doubt();
+            self.activity_log.begin().report_unknown_outcome();
             self.identity.lock().record_failed_flush(&self.root);
-            self.status.changed();
+            self.status.notify_watchers();
         })?;
         if let Some(generation) = completes_origin {
             let recorded = self.store_identity(|identity| {
@@ -147,7 +155,7 @@ impl Shared {
     /// Requests a flush if the outdated secondary may hold the only durable copy of some writes.
     fn request_flush_if_degraded(&self) {
         if self.unflushed_generation().is_some() {
-            self.checkpoint_due.ring();
+            self.checkpoint_due.set();
         }
     }
 
@@ -160,7 +168,7 @@ impl Shared {
         }
     }
 
-    /// This node may no longer serve: everything that waits, and all that comes, is answered with an error.
+    /// Fences this node. All pending and future requests fail with `EIO`.
     pub fn fence(&self) {
         self.fenced.store(true, SeqCst);
         self.primary.fence(rustix::io::Errno::IO);
@@ -168,198 +176,220 @@ impl Shared {
             .drop_peer("this node may no longer serve", "fenced");
     }
 
-    /// It cannot go on after this: nothing is acknowledged any more, and the engine ends.
-    pub(super) fn give_up(&self, failure: Failure, wake: &Sender<Wake>) {
-        self.primary.refuse(rustix::io::Errno::IO);
+    /// Handles a fatal error. Suspended requests fail, and the engine stops.
+    pub(super) fn fail_fatally(&self, failure: Failure, stop: &Sender<StopReason>) {
+        self.primary.fail_suspended(rustix::io::Errno::IO);
         if self.serving.load(SeqCst) {
-            // Until nobody has anything open any more, this is what `status` tells.
+            // `status` reports this state until all open files have been closed.
             let (reason, reason_code, cause) =
                 (failure.to_string(), "failed".into(), Some(failure.cause));
-            self.status.put(StateLine {
+            self.status.set_line(StateLine {
                 state: State::Wait,
-                data: Data::Uptodate,
+                data: DataState::Uptodate,
                 reason,
                 reason_code,
                 cause,
             });
         }
-        let _ = wake.send(Wake::Fatal(failure));
+        let _ = stop.send(StopReason::Fatal(failure));
     }
 
-    /// The session in which the pair is a mirror, if it is one.
-    pub(super) fn mirrored(&self) -> Option<u32> {
-        let attached = self.primary.attached();
+    /// Returns the epoch of the current session if the pair is in sync.
+    pub(super) fn mirrored_epoch(&self) -> Option<u32> {
+        let attached = self.primary.attached_epoch();
         attached.filter(|_| self.primary.mode() == Mode::Mirror)
     }
 
-    pub fn end(&self) {
-        self.ending.store(true, SeqCst);
-        self.retry.ring();
+    pub fn begin_shutdown(&self) {
+        self.stopping.store(true, SeqCst);
+        self.retry.set();
         self.verify.stop();
-        self.primary.drop_peer("this node stops", "stopping");
+        self.primary.drop_peer("this node is stopping", "stopping");
     }
 
     /// Scans for modifications made in `spans`, while no engine held the directory.
     pub fn scan_out_of_band(&self, spans: &[super::markers::Span]) {
         let disconnect = || {
-            let reason = "the directory was changed while nothing was mounted";
+            let reason = "the directory was modified while it was not mounted";
             self.primary.drop_peer(reason, "changed_underneath");
         };
         let objects = &self.volume.objects;
-        self.out_of_band
-            .scan(objects, &self.activity_log, spans, &self.ending, disconnect);
+        self.out_of_band.scan(
+            objects,
+            &self.activity_log,
+            spans,
+            &self.stopping,
+            disconnect,
+        );
     }
 
-    fn opening(&self) -> Opening {
+    fn opening(&self) -> RunInfo {
         let dirty = self.activity_log.dirty();
-        let floor = dirty.birth_floor.min(self.volume.objects.table.floor());
-        Opening {
+        let id_high_water = dirty.id_high_water.min(self.volume.objects.table.floor());
+        RunInfo {
             incarnation: self.incarnation,
-            floor,
+            id_high_water,
             lost_power: self.lost_power.load(SeqCst),
             dirty: dirty.coarsened(HELLO_DIRTY_REGIONS),
         }
     }
 
-    fn is_ending(&self) -> bool {
-        self.ending.load(SeqCst)
+    fn is_stopping(&self) -> bool {
+        self.stopping.load(SeqCst)
     }
 }
 
-fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
+fn spawn_named(
+    name: &str,
+    work: impl FnOnce() + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name.into()).spawn(work)
 }
 
-/// Starts the supervisor and the threads beside it. `first` is told when the secondary agrees for the first
-/// time; `wake` is told what the engine cannot go on after.
+/// Starts the supervisor and housekeeping threads. `first_contact` is notified when the secondary
+/// first accepts a session, and `stop` receives fatal errors.
 pub(super) fn start(
-    shared: Arc<Shared>,
+    shared: Arc<PrimaryShared>,
     losses: Receiver<Lost>,
-    first: Sender<First>,
-    wake: Sender<Wake>,
+    first_contact: Sender<FirstContact>,
+    stop: Sender<StopReason>,
 ) -> std::io::Result<JoinHandle<()>> {
     let housekeeping = shared.clone();
-    thread("housekeeping", move || housekeep(&housekeeping))?;
-    thread("supervisor", move || {
+    spawn_named("housekeeping", move || run_housekeeping(&housekeeping))?;
+    spawn_named("supervisor", move || {
         let mut supervisor = Supervisor {
             shared,
             losses,
-            first: Some(first),
+            first_contact: Some(first_contact),
             epoch: 0,
-            began: Instant::now(),
-            failing: None,
-            stuck: 0,
-            kept: false,
+            started: Instant::now(),
+            last_failure: None,
+            stalled_resyncs: 0,
+            received_data_flushed: false,
         };
         if let Err(failure) = supervisor.run() {
-            supervisor.shared.give_up(failure, &wake);
+            supervisor.shared.fail_fatally(failure, &stop);
         }
     })
 }
 
-/// Writes decided times, and now and then makes both disks flush so that marks can be cleared.
-fn housekeep(shared: &Arc<Shared>) {
-    let mut checkpoint = Instant::now();
-    let (mut last, mut lazy) = (0, Lazy::after(0));
-    let mut pause = LAZY_TIMES;
-    crate::sys::patient(LAZY_TIMES / 10);
-    while !shared.is_ending() {
-        let due = shared.checkpoint_due.wait(pause);
+/// Writes pending modification times, and periodically flushes both disks so that dirty regions can
+/// be cleared.
+fn run_housekeeping(shared: &Arc<PrimaryShared>) {
+    let mut last_checkpoint = Instant::now();
+    let (mut last_seq, mut housekeeper) = (0, Housekeeper::new(0));
+    let mut delay = LAZY_MTIME_DELAY;
+    crate::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
+    while !shared.is_stopping() {
+        let due = shared.checkpoint_due.wait(delay);
         if due {
-            shared.checkpoint_due.mute();
+            shared.checkpoint_due.clear();
         }
         let (seq, _) = shared.primary.progress();
-        pause = lazy.tidy(&shared.volume.objects, seq);
-        let wanted = || seq != last || shared.activity_log.is_clearable();
-        if due || checkpoint.elapsed() >= faults::checkpoint_every() && wanted() {
-            checkpoint = Instant::now();
-            last = seq;
-            // It is an operation itself, and no reason for the next one.
+        delay = housekeeper.run_once(&shared.volume.objects, seq);
+        let has_work = || seq != last_seq || shared.activity_log.is_clearable();
+        if due || last_checkpoint.elapsed() >= faults::checkpoint_interval() && has_work() {
+            last_checkpoint = Instant::now();
+            last_seq = seq;
+            // The checkpoint consumes a sequence number, which must not trigger another checkpoint.
             if take_checkpoint(shared) && shared.primary.progress().0 == seq + 1 {
-                last = seq + 1;
+                last_seq = seq + 1;
             }
         }
     }
 }
 
-/// Only what both disks have may be relied on later: marks are cleared, and the floor of ids rises, when the same
-/// session was a mirror all the time.
-fn take_checkpoint(shared: &Arc<Shared>) -> bool {
+/// Flushes both nodes and commits the object table. Returns true if both disks were flushed.
+///
+/// Dirty regions are cleared and the ID high-water mark is raised only if the same session was in
+/// sync throughout, because recovery may rely only on data that is on both disks.
+fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
     let table = &shared.volume.objects.table;
-    let birth = ObjectId(table.birth_floor().0 - 1);
-    shared.activity_log.cut(birth);
-    wait_for_numbers(&shared.activity_log);
-    let began = std::time::SystemTime::now();
-    let mirrored = shared.mirrored();
+    let highest_id = ObjectId(table.next_id().0 - 1);
+    shared.activity_log.end_epoch(highest_id);
+    wait_for_epoch_drain(&shared.activity_log);
+    let started = std::time::SystemTime::now();
+    let mirrored = shared.mirrored_epoch();
     let (seq, _) = shared.primary.progress();
-    // A time that exists only in memory would be behind the watermark and on no disk.
-    shared.volume.objects.write_old_times(0);
-    let (sender, answered) = bounded(1);
+    // Write pending times first. Otherwise they would be covered by the checkpoint without being on
+    // any disk.
+    shared.volume.objects.write_pending_mtimes(0);
+    let (sender, remote_result) = bounded(1);
     let number = shared.identity.lock().checkpoint + 1;
     shared
         .primary
-        .request(kind::SYNC_ALL, (birth, number as u32), sender);
-    let here = shared.flush();
-    let there = answered.recv_timeout(CHECKPOINT_PATIENCE);
-    let both = matches!(there, Ok(Ok(()))) && mirrored.is_some() && shared.mirrored() == mirrored;
+        .request_flush(kind::SYNC_ALL, (highest_id, number as u32), sender);
+    let local_flush = shared.flush();
+    let remote_flush = remote_result.recv_timeout(CHECKPOINT_TIMEOUT);
+    let both_flushed = matches!(remote_flush, Ok(Ok(())))
+        && mirrored.is_some()
+        && shared.mirrored_epoch() == mirrored;
     faults::point("checkpoint");
-    // Alone, ids are kept as well: applications see them as inode numbers.
-    let kept = here
-        .map_err(Into::into)
-        .and_then(|()| table.commit(if both { birth } else { table.floor() }));
+    // Commit the IDs in degraded mode too, because applications see them as inode numbers.
+    let committed = local_flush.map_err(Into::into).and_then(|()| {
+        table.commit(if both_flushed {
+            highest_id
+        } else {
+            table.floor()
+        })
+    });
     faults::point("checkpoint-committed");
     let record = |identity: &mut Identity| {
         identity.checkpoint = number;
-        identity.last_sync = Some(humantime::format_rfc3339_millis(began).to_string());
+        identity.last_sync = Some(humantime::format_rfc3339_millis(started).to_string());
     };
-    if both && let Err(why) = shared.store_identity(record) {
-        tracing::error!(%why, "the checkpoint could not be counted");
+    if both_flushed && let Err(err) = shared.store_identity(record) {
+        tracing::error!(%err, "failed to record the checkpoint");
     }
-    let trimmed = kept.and_then(|()| {
-        if both {
-            shared.activity_log.stable(seq)
+    let trimmed = committed.and_then(|()| {
+        if both_flushed {
+            shared.activity_log.advance_stable(seq)
         } else {
             Ok(())
         }
     });
-    if let Err(why) = trimmed {
-        tracing::error!(%why, "change tracking could not be trimmed");
+    if let Err(err) = trimmed {
+        tracing::error!(%err, "failed to trim the activity log");
     }
-    both
+    both_flushed
 }
 
-/// What was under way at the cut gets its number before the flush that is to cover it is asked for. Otherwise, under an
-/// application that never rests, marks would stay for one checkpoint more: those of a first copy are everything.
-fn wait_for_numbers(activity_log: &ActivityLog) {
-    let until = Instant::now() + CHECKPOINT_NUMBERS;
-    while !activity_log.is_numbered() && Instant::now() < until {
+/// Waits until the operations that were in flight at the end of the epoch have sequence numbers, so
+/// that the following flush covers them.
+///
+/// Otherwise, under continuous load, dirty regions would remain for one more checkpoint. After an
+/// initial sync, they cover the whole tree.
+fn wait_for_epoch_drain(activity_log: &ActivityLog) {
+    let deadline = Instant::now() + CHECKPOINT_SEQUENCE_TIMEOUT;
+    while !activity_log.is_epoch_drained() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 struct Supervisor {
-    shared: Arc<Shared>,
+    shared: Arc<PrimaryShared>,
     losses: Receiver<Lost>,
-    first: Option<Sender<First>>,
+    first_contact: Option<Sender<FirstContact>>,
     epoch: u32,
-    began: Instant,
-    /// Why the last resync failed: trying again is no news until it takes longer.
-    failing: Option<String>,
-    /// Resyncs in a row that stood still.
-    stuck: u32,
-    /// What an earlier run left in memory is on this disk.
-    kept: bool,
+    started: Instant,
+    /// The reason why the last resync failed. A retry is not reported unless it runs for some time.
+    last_failure: Option<String>,
+    /// The number of consecutive resyncs that stalled.
+    stalled_resyncs: u32,
+    /// True once the data that an earlier run left in the page cache has been flushed.
+    received_data_flushed: bool,
 }
 
 impl Supervisor {
     fn run(&mut self) -> Result<(), Failure> {
-        let mut pause = RECONNECT_FIRST;
-        while !self.shared.is_ending() {
-            if self.shared.renewal_due() {
-                self.shared.go_alone(DIRECTORY_LOST, "directory_lost")?;
+        let mut delay = RECONNECT_MIN_DELAY;
+        while !self.shared.is_stopping() {
+            if self.shared.needs_new_generation() {
+                self.shared
+                    .enter_degraded_mode(DIRECTORY_LOST, "directory_lost")?;
             }
             let identity = self.shared.identity.lock().clone();
-            let noted = |welcome: &Welcome| {
+            let record_session = |welcome: &Welcome| {
                 self.shared.store_identity(|identity| {
                     identity.session = welcome.session;
                     identity.peer = welcome.node;
@@ -370,89 +400,93 @@ impl Supervisor {
                 &self.shared.options,
                 &identity,
                 self.shared.opening(),
-                noted,
+                record_session,
             ) {
                 Ok(connected) => {
-                    let began = Instant::now();
-                    self.session(connected)?;
-                    if began.elapsed() > Duration::from_secs(10) {
-                        pause = RECONNECT_FIRST;
+                    let started = Instant::now();
+                    self.run_session(connected)?;
+                    if started.elapsed() > Duration::from_secs(10) {
+                        delay = RECONNECT_MIN_DELAY;
                     }
                 }
-                Err(Fault::Unreachable(reason)) => self.not_now(&reason, "unreachable"),
-                Err(Fault::Refused(refusal)) => self.refused(refusal)?,
-                Err(Fault::Own(failure)) => return Err(failure),
+                Err(ConnectError::Unreachable(reason)) => {
+                    self.report_unavailable(&reason, "unreachable")
+                }
+                Err(ConnectError::Refused(refusal)) => self.handle_refusal(refusal)?,
+                Err(ConnectError::Local(failure)) => return Err(failure),
             }
-            // Once more at once; then the operator has been told, and it is not tried again and again.
-            let rest = if self.stuck > 1 {
-                RESYNC_STUCK_PAUSE
+            // Retry a stalled resync once immediately. After that, the operator has been notified,
+            // so back off.
+            let backoff = if self.stalled_resyncs > 1 {
+                RESYNC_STALL_BACKOFF
             } else {
-                pause
+                delay
             };
-            pause = if self.called(rest) {
-                RECONNECT_FIRST
+            delay = if self.wait_for_retry(backoff) {
+                RECONNECT_MIN_DELAY
             } else {
-                (pause * 2).min(RECONNECT_MOST)
+                (delay * 2).min(RECONNECT_MAX_DELAY)
             };
         }
         Ok(())
     }
 
-    /// Rests so long, or until the secondary is said to be there; whether it was.
-    fn called(&self, rest: Duration) -> bool {
-        let called = self.shared.retry.wait(rest);
-        if called && !self.shared.is_ending() {
-            self.shared.retry.mute();
+    /// Sleeps for `delay` or until a retry is requested. Returns true if one was requested.
+    fn wait_for_retry(&self, delay: Duration) -> bool {
+        let retry_requested = self.shared.retry.wait(delay);
+        if retry_requested && !self.shared.is_stopping() {
+            self.shared.retry.clear();
         }
-        called
+        retry_requested
     }
 
-    fn not_now(&self, reason: &str, code: &str) {
+    fn report_unavailable(&self, reason: &str, code: &str) {
         if self.shared.serving.load(SeqCst) {
-            tracing::debug!(reason, "no secondary");
+            tracing::debug!(reason, "the secondary is unavailable");
         } else {
             self.shared.status.set(
                 State::Wait,
-                Data::Uptodate,
+                DataState::Uptodate,
                 format!("waiting for the secondary: {reason}"),
                 code,
             );
         }
     }
 
-    /// Before the application has started, a refusal ends the start; later it is only said.
-    fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
+    /// Handles a refusal by the secondary. Before the application has started, it is fatal.
+    /// Afterwards it is only reported.
+    fn handle_refusal(&self, refusal: Refusal) -> Result<(), Failure> {
         if refusal.code == "session" {
-            // It ended between its two connections: the next attempt makes another one.
-            self.not_now(&refusal.reason, &refusal.code);
+            // The session ended between its two connections. The next attempt starts a new one.
+            self.report_unavailable(&refusal.reason, &refusal.code);
             return Ok(());
         }
-        let busy = refusal.code == "busy" && self.began.elapsed() < BUSY_PATIENCE;
+        let busy = refusal.code == "busy" && self.started.elapsed() < BUSY_TIMEOUT;
         if self.shared.serving.load(SeqCst) {
             let reason = format!(
-                "the secondary refuses: {}; {}",
-                refusal.reason, refusal.cure
+                "the secondary refused the session: {}; {}",
+                refusal.reason, refusal.hint
             );
             self.shared
                 .status
-                .set(State::Alone, Data::Uptodate, reason, &refusal.code);
+                .set(State::Alone, DataState::Uptodate, reason, &refusal.code);
             return Ok(());
         }
         if busy {
-            self.not_now(&refusal.reason, &refusal.code);
+            self.report_unavailable(&refusal.reason, &refusal.code);
             return Ok(());
         }
-        let what = format!("cannot replicate {}", self.shared.options.dir.display());
+        let operation = format!("cannot replicate {}", self.shared.options.dir.display());
         Err(Failure::new(
             FailureKind::Refused,
-            what,
-            format!("the secondary refuses: {}", refusal.reason),
-            refusal.cure,
+            operation,
+            format!("the secondary refused the session: {}", refusal.reason),
+            refusal.hint,
         ))
     }
 
-    /// One session from the handshake to the loss of the secondary.
-    fn session(&mut self, connected: Connected) -> Result<(), Failure> {
+    /// Runs one session, from the end of the handshake until the secondary is lost.
+    fn run_session(&mut self, connected: SessionConnections) -> Result<(), Failure> {
         self.epoch += 1;
         let shared = self.shared.clone();
         *shared.bulk.lock() = None;
@@ -460,39 +494,45 @@ impl Supervisor {
         let links = [link.clone(), connected.bulk.link()];
         shared
             .volume
-            .ongoing
-            .nameless
-            .store(connected.version >= crate::wire::NAMELESS, SeqCst);
+            .resync_state
+            .supports_staging
+            .store(connected.version >= crate::wire::STAGING_VERSION, SeqCst);
         let primary = &shared.primary;
         if let Err(err) = primary.attach(self.epoch, connected.version, link, sealer, reader) {
-            tracing::warn!(%err, "cannot start the send thread; retrying the connection");
+            tracing::warn!(%err, "failed to start the send thread; retrying the connection");
             return Ok(());
         }
-        if shared.is_ending() {
-            // It was told to end while it connected: nobody else ends this session.
-            shared.primary.drop_peer("this node stops", "stopping");
+        if shared.is_stopping() {
+            // Shutdown was requested while connecting, so no other thread will close this session.
+            shared
+                .primary
+                .drop_peer("this node is stopping", "stopping");
         }
-        if shared.renewal_is_wanted() {
-            // It was told while it connected.
+        if shared.is_new_generation_requested() {
+            // A new generation was requested while connecting.
             shared.primary.drop_peer(DIRECTORY_LOST, "directory_lost");
         }
-        shared.volume.objects.table.reserve(connected.welcome.next);
+        shared
+            .volume
+            .objects
+            .table
+            .reserve_ids_below(connected.welcome.next);
         let reason = format!("resync of the secondary: {}", connected.welcome.reason);
         keepalive::start(&shared, self.epoch, links, reason.clone());
-        if let Some(first) = self.first.take() {
-            // What is written from now on is tracked and not acknowledged by the secondary: it is inconsistent
-            // by its own record until the resync ends.
-            let _ = first.send(First::Agreed);
+        if let Some(first_contact) = self.first_contact.take() {
+            // From now on, writes are tracked in the activity log and do not wait for the
+            // secondary, which has recorded itself as inconsistent until the resync completes.
+            let _ = first_contact.send(FirstContact::Accepted);
         }
         let progress = Arc::new(Progress::default());
-        if self.failing.is_none() {
+        if self.last_failure.is_none() {
             shared
                 .status
-                .set(State::Alone, Data::Uptodate, reason, "resync");
+                .set(State::Alone, DataState::Uptodate, reason, "resync");
         }
-        self.keep_what_was_followed(&shared);
+        self.flush_received_data(&shared);
         *shared.progress.lock() = Some(progress.clone());
-        let in_sync = self.resync(
+        let in_sync = self.run_resync(
             &shared,
             &progress,
             connected.bulk,
@@ -502,30 +542,35 @@ impl Supervisor {
         if let Some(in_sync) = in_sync {
             self.wait_for_mirror(&shared, &in_sync)?;
         }
-        let doing = *progress.doing.lock();
-        self.after_loss(&shared, doing)
+        let resync_activity = *progress.activity.lock();
+        self.handle_peer_loss(&shared, resync_activity)
     }
 
-    /// What this node was sent while it followed is marked on the sender alone, whose marks end with the resync: it has to
-    /// be on this disk before. Once in a run: what this run changes it marks itself. Ends the session where the disk refuses.
-    fn keep_what_was_followed(&mut self, shared: &Shared) {
-        if self.kept {
+    /// Flushes the data that this node received while it was the secondary. Closes the session if
+    /// the flush fails.
+    ///
+    /// That data is marked dirty only on the former primary, which clears its dirty regions when
+    /// the resync completes, so it must be durable here first. One flush per run is enough, because
+    /// this run logs its own changes.
+    fn flush_received_data(&mut self, shared: &PrimaryShared) {
+        if self.received_data_flushed {
             return;
         }
         match shared.flush() {
-            Ok(()) => self.kept = true,
-            Err(why) => shared
+            Ok(()) => self.received_data_flushed = true,
+            Err(err) => shared
                 .primary
-                .drop_peer(format!("this node's disk cannot be flushed: {why}"), "disk"),
+                .drop_peer(format!("failed to flush the local disk: {err}"), "disk"),
         }
     }
 
-    /// Runs the resync; gives the channel on which the secondary's last word comes.
-    fn resync(
+    /// Runs the resync. Returns the channel that receives the secondary's final acknowledgement, or
+    /// `None` if the resync failed.
+    fn run_resync(
         &self,
-        shared: &Arc<Shared>,
+        shared: &Arc<PrimaryShared>,
         progress: &Progress,
-        mut bulk: Bulk,
+        mut bulk: BulkClient,
         compare: Compare,
     ) -> Option<Receiver<()>> {
         bulk.bind(shared.primary.clone(), self.epoch);
@@ -536,11 +581,11 @@ impl Supervisor {
             );
             return None;
         }
-        let plan = match self.plan(shared, &mut bulk, compare) {
+        let plan = match self.build_plan(shared, &mut bulk, compare) {
             Ok(plan) => plan,
-            Err(why) => {
+            Err(err) => {
                 shared.primary.drop_peer(
-                    format!("what the secondary changed cannot be learnt: {why}"),
+                    format!("failed to fetch the secondary's dirty regions: {err}"),
                     "resync_failed",
                 );
                 return None;
@@ -550,30 +595,31 @@ impl Supervisor {
         let state_before_closing = std::cell::Cell::new(None);
         let finish = || {
             let sender = sender.clone();
-            let quiet = || shared.volume.arrivals.lock().is_empty();
-            let floor = shared.volume.objects.table.birth_floor().0 - 1;
+            let is_queue_empty = || shared.volume.resync_queue.lock().is_empty();
+            let floor = shared.volume.objects.table.next_id().0 - 1;
             if state_before_closing.get().is_none() {
-                // Before the secondary may record that it has everything: from then on it may be asked to lead.
+                // Record this before the secondary can record that it is up to date, because from
+                // then on it may be promoted.
                 let boot = boot_id().unwrap_or_default();
                 let previous = shared.identity.lock().state;
-                if let Err(why) =
-                    shared.store_identity(|identity| identity.close_in(shared.side(), boot))
+                if let Err(err) =
+                    shared.store_identity(|identity| identity.begin_mirroring(shared.side(), boot))
                 {
                     shared.primary.drop_peer(
-                        format!("this node cannot record what it is about to do: {why}"),
+                        format!("failed to record the start of mirroring: {err}"),
                         "disk",
                     );
                     return false;
                 }
                 state_before_closing.set(Some(previous));
             }
-            shared.primary.complete(
+            shared.primary.finish_resync(
                 &Op {
                     flags: crate::op::STABLE,
                     offset: floor,
                     ..Op::new(kind::SYNC_DONE, ObjectId::ROOT)
                 },
-                quiet,
+                is_queue_empty,
                 Box::new(move |result| {
                     if result.is_ok() {
                         let _ = sender.try_send(());
@@ -581,7 +627,7 @@ impl Supervisor {
                 }),
             )
         };
-        let sync = Sync::new(
+        let sync = ResyncSource::new(
             &shared.volume,
             &shared.primary,
             progress,
@@ -594,18 +640,19 @@ impl Supervisor {
                 *shared.bulk.lock() = Some(bulk);
                 Some(in_sync)
             }
-            Err(why) => {
+            Err(err) => {
                 shared
                     .primary
-                    .drop_peer(format!("the resync cannot go on: {why}"), "resync_failed");
-                // The last word was not said, so the secondary cannot have recorded anything.
+                    .drop_peer(format!("the resync failed: {err}"), "resync_failed");
+                // SYNC_DONE was not sent, so the secondary cannot have recorded that it is up to
+                // date.
                 if let Some(previous) = state_before_closing.get()
                     && shared.primary.mode() == Mode::Alone
-                    && let Err(why) = shared.store_identity(|identity| {
+                    && let Err(err) = shared.store_identity(|identity| {
                         identity.state = identity.state.abort_mirroring(previous)
                     })
                 {
-                    tracing::error!(%why, "cannot record that this node is alone again");
+                    tracing::error!(%err, "failed to record the return to degraded mode");
                 }
                 None
             }
@@ -617,16 +664,16 @@ impl Supervisor {
     fn protect_secondary(
         &self,
         progress: &Progress,
-        bulk: &mut Bulk,
+        bulk: &mut BulkClient,
         compare: Compare,
     ) -> Result<(), String> {
         let shared = &self.shared;
-        let is_connected = || shared.primary.attached() == Some(self.epoch);
-        // A first copy replaces nothing.
+        let is_connected = || shared.primary.attached_epoch() == Some(self.epoch);
+        // An initial sync replaces nothing.
         if compare != Compare::Attributes {
             let dirty = shared.activity_log.dirty();
             let needs_result = compare == Compare::Content
-                || shared.full_wanted.load(SeqCst)
+                || shared.full_resync_requested.load(SeqCst)
                 || shared.out_of_band.affects(&shared.volume.objects, &dirty);
             shared
                 .out_of_band
@@ -640,22 +687,26 @@ impl Supervisor {
             .preserve_on_secondary(&shared.volume.objects, bulk, progress)
     }
 
-    /// What this session has to look at. Read after the session has begun: an operation that marked before is in the
-    /// set; one that marks later is sent by itself, because it gets its number in this session.
-    fn plan(
+    /// Determines the regions that this session must compare.
+    ///
+    /// It must run after the session has started. An operation that was logged earlier is then in
+    /// the dirty set, and one that is logged later is replicated normally, because it gets its
+    /// sequence number in this session.
+    fn build_plan(
         &self,
-        shared: &Arc<Shared>,
-        bulk: &mut Bulk,
+        shared: &Arc<PrimaryShared>,
+        bulk: &mut BulkClient,
         compare: Compare,
     ) -> Result<Plan, String> {
-        self.mark(shared, shared.verify.take_repair_marks().into_iter())?;
-        let full = shared.full_wanted.swap(false, SeqCst);
+        self.mark_dirty(shared, shared.verify.take_repair_regions().into_iter())?;
+        let full = shared.full_resync_requested.swap(false, SeqCst);
         if full {
-            tracing::info!("everything is compared, as asked");
+            tracing::info!("comparing all files, as requested");
         }
         if full || compare != Compare::Changed {
-            // Cut off, it begins again; and what it tells has to outlive this node's next crash.
-            self.mark(shared, Plan::everything().dirty.keys())?;
+            // Mark everything dirty, so that the full comparison restarts after an interruption or
+            // a crash of this node.
+            self.mark_dirty(shared, Plan::everything().dirty.keys())?;
         }
         if full {
             return Ok(Plan::everything());
@@ -667,131 +718,150 @@ impl Supervisor {
                 ..Plan::everything()
             }),
             Compare::Changed => {
-                let here = shared.activity_log.dirty();
-                let there = bulk.marks()?;
-                // Until both disks are known to have what this session heals, and which ids it told: the secondary will
-                // forget its marks before.
-                self.mark(shared, there.keys())?;
-                let plan = Plan::changed(&here.above(shared.volume.objects.table.floor()), &there);
+                let local_dirty = shared.activity_log.dirty();
+                let remote_dirty = bulk.fetch_dirty_regions()?;
+                // The secondary clears its dirty regions early, so keep them here until both disks
+                // are known to have the resynced data and its IDs.
+                self.mark_dirty(shared, remote_dirty.keys())?;
+                let plan = Plan::changed(
+                    &local_dirty.with_dirty_above(shared.volume.objects.table.floor()),
+                    &remote_dirty,
+                );
                 tracing::debug!(
                     marks = plan.dirty.len(),
                     everything = plan.dirty.is_everything(),
-                    "what changed is compared"
+                    "comparing the dirty regions"
                 );
                 Ok(plan)
             }
         }
     }
 
-    /// Marks, until a checkpoint of the pair in sync, what this session is about to compare.
-    fn mark(
+    /// Marks the regions that this session will compare as dirty, until a checkpoint succeeds with
+    /// the pair in sync.
+    fn mark_dirty(
         &self,
-        shared: &Arc<Shared>,
-        keys: impl Iterator<Item = MarkKey>,
+        shared: &Arc<PrimaryShared>,
+        keys: impl Iterator<Item = RegionKey>,
     ) -> Result<(), String> {
         shared
             .activity_log
-            .adopt(keys)
-            .map_err(|why| format!("change tracking cannot be written: {why}"))
+            .merge_peer_regions(keys)
+            .map_err(|err| format!("failed to write the activity log: {err}"))
     }
 
-    fn wait_for_mirror(&self, shared: &Arc<Shared>, in_sync: &Receiver<()>) -> Result<(), Failure> {
-        let (began, mut told) = (Instant::now(), false);
+    fn wait_for_mirror(
+        &self,
+        shared: &Arc<PrimaryShared>,
+        in_sync: &Receiver<()>,
+    ) -> Result<(), Failure> {
+        let (started, mut reported) = (Instant::now(), false);
         loop {
             if in_sync.recv_timeout(Duration::from_millis(20)).is_ok() {
                 break;
             }
-            if !told && began.elapsed() > RETRY_IS_NEWS {
-                // What it flushes is its whole file system, whoever else writes there.
-                told = true;
-                let reason =
-                    "resync of the secondary: everything is sent, its disk is being flushed";
+            if !reported && started.elapsed() > RETRY_REPORT_DELAY {
+                // The secondary flushes its whole file system, including the data of other writers,
+                // which can take long.
+                reported = true;
+                let reason = "resync of the secondary: all data has been sent, waiting for its disk to flush";
                 shared
                     .status
-                    .set(State::Alone, Data::Uptodate, reason, "resync");
+                    .set(State::Alone, DataState::Uptodate, reason, "resync");
             }
-            if shared.primary.attached().is_none() {
+            if shared.primary.attached_epoch().is_none() {
                 return Ok(());
             }
         }
-        // A loss also ends what waited for the secondary: then it was no agreement.
-        if shared.primary.attached() != Some(self.epoch) {
+        // Losing the secondary also completes pending operations, which is not an acknowledgement.
+        if shared.primary.attached_epoch() != Some(self.epoch) {
             return Ok(());
         }
         faults::point("in-sync-before-identity");
         let boot = boot_id().unwrap_or_default();
         shared.store_identity(|identity| {
             identity.checkpoint += 1;
-            identity.now_in_sync(shared.side(), boot);
+            identity.record_in_sync(shared.side(), boot);
         })?;
         shared.lost_power.store(false, SeqCst);
         faults::point("in-sync-before-journal");
         let (seq, _) = shared.primary.progress();
-        shared.activity_log.in_sync(seq);
-        // What the resync has healed is marked until both disks are known to have it.
-        shared.checkpoint_due.ring();
-        if let Ok(hidden) = crate::identity::hidden_directory(&shared.root) {
-            super::exclusions::record(&hidden, &shared.options.exclude);
+        shared.activity_log.set_in_sync(seq);
+        // The resynced regions stay dirty until a checkpoint confirms that both disks have them.
+        shared.checkpoint_due.set();
+        if let Ok(meta_dir) = crate::identity::create_meta_dir(&shared.root) {
+            super::exclusions::record(&meta_dir, &shared.options.exclude);
         }
         let to = shared.options.peer().unwrap_or_default();
         shared.status.set(
             State::Prim,
-            Data::Uptodate,
+            DataState::Uptodate,
             format!("in sync with {to}"),
             "in_sync",
         );
         Ok(())
     }
 
-    fn after_loss(&mut self, shared: &Arc<Shared>, doing: Doing) -> Result<(), Failure> {
+    fn handle_peer_loss(
+        &mut self,
+        shared: &Arc<PrimaryShared>,
+        resync_activity: ResyncActivity,
+    ) -> Result<(), Failure> {
         let Ok(mut lost) = self.losses.recv() else {
             return Ok(());
         };
-        if shared.is_ending() {
-            // Nobody can write any more, and the secondary has recorded all there is: no new history begins.
-            if lost.holding {
-                shared.primary.release(false);
+        if shared.is_stopping() {
+            // No more writes are possible and the secondary has recorded all of them, so no new
+            // generation is needed.
+            if lost.suspended {
+                shared.primary.resume(false);
             }
             return Ok(());
         }
-        if self.failing.as_ref() != Some(&lost.reason) {
-            tracing::warn!(
-                reason = lost.reason,
-                code = lost.code,
-                "the secondary is lost"
-            );
+        if self.last_failure.as_ref() != Some(&lost.reason) {
+            tracing::warn!(reason = lost.reason, code = lost.code, "lost the secondary");
         }
-        // A disk there that stands still does so again: applications would wait for it most of the time.
-        let stuck = lost.code == STUCK || lost.code == PEER_STILL && !lost.holding;
-        self.stuck = if stuck { self.stuck + 1 } else { 0 };
-        if self.stuck > 0 {
-            // Here and not where it was noticed: looking may wait for the disk.
-            let at = doing.words(|id| crate::verify::place_of(&shared.volume, id));
-            let next = if self.stuck > 1 {
-                format!("tried again every {} s", RESYNC_STUCK_PAUSE.as_secs())
+        // A secondary whose disk has stalled is likely to stall again, which would block
+        // applications most of the time.
+        let is_stalled = lost.code == RESYNC_STUCK || lost.code == PEER_STALLED && !lost.suspended;
+        self.stalled_resyncs = if is_stalled {
+            self.stalled_resyncs + 1
+        } else {
+            0
+        };
+        if self.stalled_resyncs > 0 {
+            // Resolve the path here rather than in the keepalive thread, because it may block on
+            // the disk.
+            let location =
+                resync_activity.describe(|id| crate::verify::place_of(&shared.volume, id));
+            let next = if self.stalled_resyncs > 1 {
+                format!("retrying every {} s", RESYNC_STALL_BACKOFF.as_secs())
             } else {
-                "tried once more".into()
+                "retrying once".into()
             };
-            lost.reason = format!("{} (while {at}); {next}", lost.reason);
+            lost.reason = format!("{} (while {location}); {next}", lost.reason);
         }
-        if self.stuck > 1 {
+        if self.stalled_resyncs > 1 {
             tracing::error!(
                 reason = lost.reason,
-                times = self.stuck,
-                "the resync stands still"
+                times = self.stalled_resyncs,
+                "the resync has stalled"
             );
         }
-        self.failing = (!lost.holding).then(|| lost.reason.clone());
+        self.last_failure = (!lost.suspended).then(|| lost.reason.clone());
         let activity = shared.identity.lock().state.activity();
-        if lost.holding || !matches!(activity, Some(Activity::Alone(_))) {
-            shared.go_alone(&lost.reason, lost.code)?;
+        if lost.suspended || !matches!(activity, Some(Activity::Alone(_))) {
+            shared.enter_degraded_mode(&lost.reason, lost.code)?;
         } else {
-            shared
-                .status
-                .set(State::Alone, Data::Uptodate, lost.reason.clone(), lost.code);
+            shared.status.set(
+                State::Alone,
+                DataState::Uptodate,
+                lost.reason.clone(),
+                lost.code,
+            );
         }
-        if lost.holding {
-            shared.primary.release(true);
+        if lost.suspended {
+            shared.primary.resume(true);
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! The verify of a replica as it is asked for and shown: what it does is in [`super::verify`].
+//! The state and status reporting of a verify job. The job itself is implemented in
+//! [`super::verify`].
 
 use super::api::{self, VerifyPhase as Phase};
-use crate::activity_log::MarkKey;
+use crate::activity_log::RegionKey;
 use crate::op::PreserveFailure;
 use crate::report::{Failure, FailureKind};
 use crate::verify::{Difference, VerifyError, VerifyProgress};
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 
-/// The verify of one replica.
+/// Holds the current or most recent verify job of a replica.
 #[derive(Default)]
 pub(super) struct VerifySlot {
     pub(super) job: Mutex<Option<Arc<VerifyJob>>>,
@@ -18,23 +19,23 @@ pub(super) struct VerifySlot {
     /// They enter the activity log only after the secondary has recorded that it is inconsistent.
     /// If they were logged earlier and this node then failed, the secondary would take over and
     /// overwrite these regions here, where they have not been preserved.
-    pub(super) repair_marks: Mutex<Vec<MarkKey>>,
+    pub(super) repair_regions: Mutex<Vec<RegionKey>>,
 }
 
 pub(super) struct VerifyState {
     pub(super) phase: Phase,
-    /// Why it failed.
+    /// The error message, if the job failed.
     pub(super) reason: Option<String>,
     pub(super) reason_code: Option<PreserveFailure>,
     pub(super) conflict_copies: Vec<api::ConflictCopy>,
     pub(super) listed: Vec<Difference>,
     pub(super) count: u64,
-    /// After a repair: how many of them are left.
-    pub(super) left: Option<u64>,
+    /// The number of differences that remain after a repair.
+    pub(super) remaining: Option<u64>,
     pub(super) seconds: Option<f64>,
 }
 
-/// One verify, from its start until the next one.
+/// One verify job. It is kept until the next one starts.
 pub(super) struct VerifyJob {
     pub(super) request: api::VerifyRequest,
     pub(super) progress: VerifyProgress,
@@ -52,7 +53,7 @@ impl VerifyJob {
             conflict_copies: Vec::new(),
             listed: Vec::new(),
             count: 0,
-            left: None,
+            remaining: None,
             seconds: None,
         };
         VerifyJob {
@@ -64,30 +65,30 @@ impl VerifyJob {
         }
     }
 
-    pub(super) fn runs(&self) -> bool {
-        self.state.lock().phase.runs()
+    pub(super) fn is_running(&self) -> bool {
+        self.state.lock().phase.is_running()
     }
 
-    pub(super) fn end(&self, outcome: Result<(), VerifyError>) {
+    pub(super) fn finish(&self, outcome: Result<(), VerifyError>) {
         let mut state = self.state.lock();
         state.seconds = Some(self.progress.seconds());
         match outcome {
             Ok(()) => state.phase = Phase::Done,
             Err(VerifyError::Stopped) => state.phase = Phase::Stopped,
-            Err(why) => {
+            Err(error) => {
                 state.phase = Phase::Failed;
-                state.reason = Some(why.to_string());
-                if let VerifyError::Preserve(_, err) = why {
+                state.reason = Some(error.to_string());
+                if let VerifyError::Preserve(_, err) = error {
                     state.reason_code = Some(err.code);
                 }
             }
         }
     }
 
-    /// Without the list.
-    pub(super) fn brief(&self) -> api::VerifyStatus {
+    /// Returns the status without the list of differences.
+    pub(super) fn summary(&self) -> api::VerifyStatus {
         let (progress, state) = (&self.progress, self.state.lock());
-        let running = state.phase.runs();
+        let running = state.phase.is_running();
         api::VerifyStatus {
             schema: api::SCHEMA,
             phase: state.phase,
@@ -108,13 +109,13 @@ impl VerifyJob {
             } else {
                 state.count
             },
-            left_count: state.left,
+            left_count: state.remaining,
             seconds: state.seconds.unwrap_or_else(|| progress.seconds()),
             ..api::VerifyStatus::default()
         }
     }
 
-    pub(super) fn full(&self) -> api::VerifyStatus {
+    pub(super) fn detailed_status(&self) -> api::VerifyStatus {
         let listed = self.state.lock().listed.clone();
         let differences = listed
             .into_iter()
@@ -125,23 +126,24 @@ impl VerifyJob {
             .collect();
         api::VerifyStatus {
             differences,
-            ..self.brief()
+            ..self.summary()
         }
     }
 }
 
 impl VerifySlot {
-    /// For status: none if none was asked for since the engine started.
-    pub(super) fn brief(&self) -> Option<api::VerifyStatus> {
-        self.job.lock().as_ref().map(|job| job.brief())
+    /// Returns the job's summary, or `None` if no verify has been requested since the engine
+    /// started.
+    pub(super) fn summary(&self) -> Option<api::VerifyStatus> {
+        self.job.lock().as_ref().map(|job| job.summary())
     }
 
-    /// With what it has found.
-    pub(super) fn look(&self) -> Result<api::VerifyStatus, Failure> {
+    /// Returns the job's status, including the differences found. Fails if there is no job.
+    pub(super) fn status(&self) -> Result<api::VerifyStatus, Failure> {
         let job = self.job.lock().clone();
-        job.map(|job| job.full()).ok_or_else(|| {
+        job.map(|job| job.detailed_status()).ok_or_else(|| {
             refused(
-                "none was asked for since this engine started",
+                "no verify has been run since this engine started",
                 "start one with `understudy verify NAME`",
             )
         })
@@ -155,20 +157,20 @@ impl VerifySlot {
     }
 
     /// Removes and returns the regions that the session being planned has to repair.
-    pub(super) fn take_repair_marks(&self) -> Vec<MarkKey> {
-        std::mem::take(&mut self.repair_marks.lock())
+    pub(super) fn take_repair_regions(&self) -> Vec<RegionKey> {
+        std::mem::take(&mut self.repair_regions.lock())
     }
 
-    /// Ends what runs, soon.
+    /// Requests that the job stop, without waiting for it. Returns true if it was running.
     pub(super) fn stop(&self) -> bool {
         let job = self.job.lock().clone();
         job.is_some_and(|job| {
             job.stop.store(true, SeqCst);
-            job.runs()
+            job.is_running()
         })
     }
 }
 
-pub(super) fn refused(why: impl Into<String>, cure: &str) -> Failure {
-    Failure::new(FailureKind::Refused, "cannot verify", why, cure)
+pub(super) fn refused(reason: impl Into<String>, hint: &str) -> Failure {
+    Failure::new(FailureKind::Refused, "cannot verify", reason, hint)
 }

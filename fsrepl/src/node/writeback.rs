@@ -7,7 +7,7 @@
 pub mod helper;
 
 use super::private::clone_mount;
-use crate::apply::Volume;
+use crate::apply::ReplicatedDir;
 use crate::id::ObjectId;
 use crate::limits::{WRITEBACK_ERROR_BYTES, WRITEBACK_RESTART_BACKOFF};
 use crate::report::{Failure, FailureKind};
@@ -34,7 +34,7 @@ struct Active {
     mount: OwnedFd,
     /// The periodic helper exits when this pipe is closed.
     lifeline: Option<ChildStdin>,
-    volume: Arc<Volume>,
+    volume: Arc<ReplicatedDir>,
 }
 
 impl Writeback {
@@ -44,14 +44,16 @@ impl Writeback {
         &self,
         dir: &Path,
         device: &str,
-        volume: Arc<Volume>,
+        volume: Arc<ReplicatedDir>,
         on_exit: impl Fn(String) + Send + 'static,
     ) -> io::Result<()> {
         let mount = clone_mount(dir)?;
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         let root = statx(&mount, "", flags, StatxFlags::TYPE)?;
         if format!("{}:{}", root.stx_dev_major, root.stx_dev_minor) != device {
-            return Err(io::Error::other("it was unmounted during the start"));
+            return Err(io::Error::other(
+                "the directory was unmounted during startup",
+            ));
         }
         *self.0.lock() = Some(Active {
             mount,
@@ -135,7 +137,10 @@ impl Writeback {
     /// Returns a descriptor of the mount for a helper, or `None` if inactive.
     fn duplicate_mount(&self) -> io::Result<Option<OwnedFd>> {
         let active = self.0.lock();
-        active.as_ref().map(|it| it.mount.try_clone()).transpose()
+        active
+            .as_ref()
+            .map(|state| state.mount.try_clone())
+            .transpose()
     }
 
     /// Keeps the periodic helper running until [`Writeback::stop`].

@@ -1,5 +1,7 @@
-//! What is asked before the tree of a secondary changes: the one way from operations to its last consistent state (`kept/consistent`).
-//! Nothing is kept most of the time, and then each question is one look at a flag.
+//! Copy-before-write hooks that run before the secondary's tree is modified. They are the only path
+//! from applied operations to the pre-resync snapshot.
+//!
+//! Most of the time no snapshot is active, and each hook only reads an atomic flag.
 
 use super::Objects;
 use crate::sys::Sys;
@@ -10,115 +12,128 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Release};
 
-/// Saves what was there. Each question comes before the change; after it what was there is on the disk, or given up, and the change goes on.
-pub trait Saver: Send + Sync {
-    /// The object was made just now.
-    fn born(&self, inode: u64);
-    /// Attributes of the object are about to change.
-    fn attributes(&self, object: BorrowedFd<'_>) -> Sys<()>;
-    /// Content of the file is about to change, from an offset to another.
-    fn content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()>;
-    /// What these names in `dir` are, is about to change: one flush for all of them.
-    fn names(&self, dir: BorrowedFd<'_>, names: &mut dyn Iterator<Item = &CStr>) -> Sys<()>;
-    /// What `name` in `dir` is, is about to be removed or replaced, and was `stat`: if that is its last name, it gets another.
-    fn last_name(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()>;
-    /// The directory `name` in `dir` is about to be removed, if it is empty: it is moved aside. False: remove it.
-    fn move_directory(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool>;
-    /// Moves what `name` in `dir` is, whole, out of the way instead of removing it; gives what to [`Saver::weigh`]. None:
-    /// remove it.
-    fn take(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>>;
-    /// Counts what was taken. Walks it: not for the thread that applies.
-    fn weigh(&self, taken: &[CString], stop: &AtomicBool) -> Sys<()>;
-    /// A directory that is no part of the tree.
-    fn set_outside(&self, dir: BorrowedFd<'_>) -> Sys<()>;
-    /// The file system has no room left: what is kept takes some.
-    fn give_up_for_room(&self) -> Sys<()>;
-    /// Bytes of the budget that are used.
-    fn used(&self) -> u64;
+/// Preserves the previous state of objects in the pre-resync snapshot.
+///
+/// Each method is called before the change. When it returns successfully, the previous state is
+/// durable or the snapshot has been abandoned, and the change may proceed.
+pub trait SnapshotWriter: Send + Sync {
+    /// Records that the object has just been created, so it has no previous state to save.
+    fn record_created(&self, inode: u64);
+    /// Saves the attributes of an object before they change.
+    fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()>;
+    /// Saves the bytes `from..to` of a file before they change.
+    fn save_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()>;
+    /// Saves the given entries of `dir` before they change, with one flush for all of them.
+    fn save_names(&self, dir: BorrowedFd<'_>, names: &mut dyn Iterator<Item = &CStr>) -> Sys<()>;
+    /// Called before `name` in `dir` is removed or replaced. If it is the last link to the object
+    /// that `stat` describes, the object gets another link in the snapshot.
+    fn save_last_link(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()>;
+    /// Moves the directory `name` in `dir` into the snapshot instead of removing it, if it is
+    /// empty. Returns false if the caller must remove it.
+    fn save_directory(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool>;
+    /// Moves `name` in `dir`, with its whole subtree, into the snapshot instead of removing it.
+    /// Returns a name to pass to [`SnapshotWriter::account_trees`], or `None` if the caller must
+    /// remove the tree.
+    fn save_tree(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>>;
+    /// Charges the moved trees to the snapshot's space budget. This walks them, so it must not run
+    /// in the thread that applies operations.
+    fn account_trees(&self, trees: &[CString], stop: &AtomicBool) -> Sys<()>;
+    /// Registers a directory that is not part of the replicated tree.
+    fn exclude_from_snapshot(&self, dir: BorrowedFd<'_>) -> Sys<()>;
+    /// Abandons the snapshot to release its space, because the file system is full.
+    fn abandon_to_free_space(&self) -> Sys<()>;
+    /// Returns the number of bytes of the budget that are in use.
+    fn used_bytes(&self) -> u64;
 }
 
 impl Objects {
-    /// Changes are saved from here on, or not any more.
-    pub fn set_keep(&self, keep: Option<Arc<dyn Saver>>) {
-        let mut place = self.keep.write();
-        self.keeping.store(keep.is_some(), Release);
-        *place = keep;
+    /// Starts saving changes to the given snapshot, or stops if it is `None`.
+    pub fn set_snapshot_writer(&self, writer: Option<Arc<dyn SnapshotWriter>>) {
+        let mut slot = self.snapshot.write();
+        self.has_snapshot.store(writer.is_some(), Release);
+        *slot = writer;
     }
 
-    /// What is being kept.
-    pub fn keep(&self) -> Option<Arc<dyn Saver>> {
-        if !self.keeping.load(Acquire) {
+    /// Returns the writer of the active pre-resync snapshot, if there is one.
+    pub fn snapshot_writer(&self) -> Option<Arc<dyn SnapshotWriter>> {
+        if !self.has_snapshot.load(Acquire) {
             return None;
         }
-        self.keep.read().clone()
+        self.snapshot.read().clone()
     }
 
-    fn ask<T: Default>(&self, ask: impl FnOnce(&dyn Saver) -> Sys<T>) -> Sys<T> {
-        self.keep()
-            .map_or_else(|| Ok(T::default()), |keep| ask(&*keep))
+    fn with_snapshot<T: Default>(
+        &self,
+        hook: impl FnOnce(&dyn SnapshotWriter) -> Sys<T>,
+    ) -> Sys<T> {
+        self.snapshot_writer()
+            .map_or_else(|| Ok(T::default()), |writer| hook(&*writer))
     }
 
-    /// An object was made.
-    pub fn born(&self, inode: u64) {
-        if let Some(keep) = self.keep() {
-            keep.born(inode);
+    /// Records that an object has just been created.
+    pub fn record_created(&self, inode: u64) {
+        if let Some(writer) = self.snapshot_writer() {
+            writer.record_created(inode);
         }
     }
 
-    /// Before attributes of an object change.
+    /// Must be called before the attributes of an object change.
     pub fn before_attributes(&self, object: impl AsFd) -> Sys<()> {
-        self.ask(|keep| keep.attributes(object.as_fd()))
+        self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))
     }
 
-    /// Before content of a file changes, from an offset to another.
+    /// Must be called before the bytes `from..to` of a file change.
     pub fn before_content(&self, file: impl AsFd, from: u64, to: u64) -> Sys<()> {
-        self.ask(|keep| keep.content(file.as_fd(), from, to))
+        self.with_snapshot(|writer| writer.save_content(file.as_fd(), from, to))
     }
 
-    /// Before the size of a file changes.
-    pub fn before_size(&self, file: impl AsFd, present: u64, next: u64) -> Sys<()> {
-        self.before_content(file, next.min(present), present)
+    /// Must be called before the size of a file changes. Saves the bytes that a truncation removes.
+    pub fn before_size(&self, file: impl AsFd, old_size: u64, new_size: u64) -> Sys<()> {
+        self.before_content(file, new_size.min(old_size), old_size)
     }
 
-    /// Before a name is given or moved.
+    /// Must be called before a name is created or renamed.
     pub fn before_name(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
         self.before_names(dir, std::iter::once(name))
     }
 
-    /// The same for several names of a directory.
+    /// Like [`Objects::before_name`], for several names in one directory.
     pub fn before_names<'a>(
         &self,
         dir: impl AsFd,
         names: impl Iterator<Item = &'a CStr>,
     ) -> Sys<()> {
         let mut names = names;
-        self.ask(|keep| keep.names(dir.as_fd(), &mut names))
+        self.with_snapshot(|writer| writer.save_names(dir.as_fd(), &mut names))
     }
 
-    /// Before a name is removed, or replaced, that was `stat`.
+    /// Must be called before a name is removed or replaced. `stat` describes its current object.
     pub fn before_removal(&self, dir: impl AsFd, name: &CStr, stat: &Stat) -> Sys<()> {
-        self.ask(|keep| keep.last_name(dir.as_fd(), name, stat))
+        self.with_snapshot(|writer| writer.save_last_link(dir.as_fd(), name, stat))
     }
 
-    /// Instead of removing a directory: true if that is done.
-    pub fn keep_directory(&self, dir: impl AsFd, name: &CStr) -> Sys<bool> {
-        self.ask(|keep| keep.move_directory(dir.as_fd(), name))
+    /// Moves an empty directory into the snapshot instead of removing it. Returns false if the
+    /// caller must remove it.
+    pub fn move_directory_to_snapshot(&self, dir: impl AsFd, name: &CStr) -> Sys<bool> {
+        self.with_snapshot(|writer| writer.save_directory(dir.as_fd(), name))
     }
 
-    /// Instead of removing a whole tree: a name for [`Saver::weigh`] if that is done.
-    pub fn keep_tree(&self, dir: impl AsFd, name: &CStr) -> Sys<Option<CString>> {
-        self.ask(|keep| keep.take(dir.as_fd(), name))
+    /// Moves a whole tree into the snapshot instead of removing it. Returns a name for
+    /// [`SnapshotWriter::account_trees`], or `None` if the caller must remove the tree.
+    pub fn move_tree_to_snapshot(&self, dir: impl AsFd, name: &CStr) -> Sys<Option<CString>> {
+        self.with_snapshot(|writer| writer.save_tree(dir.as_fd(), name))
     }
 
-    /// A directory that is no part of the tree.
-    pub fn set_outside(&self, dir: impl AsFd) -> Sys<()> {
-        self.ask(|keep| keep.set_outside(dir.as_fd()))
+    /// Registers a directory that is not part of the replicated tree.
+    pub fn exclude_from_snapshot(&self, dir: impl AsFd) -> Sys<()> {
+        self.with_snapshot(|writer| writer.exclude_from_snapshot(dir.as_fd()))
     }
 
-    /// Before something that is immutable or append-only is unlocked for a moment.
+    /// Must be called before the immutable or append-only flag of these objects is temporarily
+    /// cleared.
     pub fn before_unlocking<'a>(&self, fds: impl IntoIterator<Item = BorrowedFd<'a>>) -> Sys<()> {
         fds.into_iter()
-            .filter(|fd| super::flags::of(*fd).unwrap_or(0) & super::flags::LOCKING != 0)
+            .filter(|fd| super::flags::get_fd(*fd).unwrap_or(0) & super::flags::LOCKING != 0)
             .try_for_each(|fd| self.before_attributes(fd))
     }
 }

@@ -1,114 +1,122 @@
-//! On whose behalf this thread acts on the file system beneath.
+//! The credentials with which the current thread accesses the backing file system.
 //!
-//! Creating as the caller gives new files their owner, group inheritance and default ACLs in one call;
-//! writing as the caller lets the kernel clear set-id bits and hold reserved blocks and quotas. Changing the
-//! identity costs more than a write, so a thread keeps the last one until another is needed. Handles can be
-//! opened as root only.
+//! Creating a file as the caller sets its owner, inherited group and default ACLs in one system
+//! call. Writing as the caller lets the kernel clear set-ID bits and enforce reserved blocks and
+//! quotas. Switching credentials costs more than a write, so a thread keeps them until it needs
+//! different ones. Only root can open file handles.
 
 use super::OpenObject;
 use crate::sys;
 use std::cell::Cell;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Who {
+struct FsIds {
     uid: u32,
     gid: u32,
 }
 
-const ROOT: Who = Who { uid: 0, gid: 0 };
-/// The kernel's "no caller" (write-back, requests of the kernel itself).
-const NOBODY: u32 = u32::MAX;
+const ROOT: FsIds = FsIds { uid: 0, gid: 0 };
+/// The UID of a request that has no caller, such as writeback and other requests from the kernel.
+const NO_CALLER: u32 = u32::MAX;
 
 thread_local! {
-    static WHO: Cell<Who> = const { Cell::new(ROOT) };
+    static CURRENT_IDS: Cell<FsIds> = const { Cell::new(ROOT) };
     static UMASK: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
-fn become_(who: Who) {
-    WHO.with(|current| {
-        if current.get() != who {
-            sys::set_fs_ids(who.uid, who.gid);
-            current.set(who);
+fn switch_to(ids: FsIds) {
+    CURRENT_IDS.with(|current| {
+        if current.get() != ids {
+            sys::set_fs_ids(ids.uid, ids.gid);
+            current.set(ids);
         }
     });
 }
 
-/// Acts as root.
+/// Switches this thread to root's file system credentials.
 pub fn as_root() {
-    become_(ROOT);
+    switch_to(ROOT);
 }
 
-/// Acts as the caller of a request.
+/// Switches this thread to the file system credentials of a request's caller, or to root if the
+/// request has no caller.
 pub fn as_caller(uid: u32, gid: u32) {
-    if uid == NOBODY {
+    if uid == NO_CALLER {
         return as_root();
     }
-    become_(Who { uid, gid });
+    switch_to(FsIds { uid, gid });
 }
 
-/// Gives this thread the umask of a request.
-pub fn umask(mask: u32) {
+/// Sets the umask of this thread only.
+pub fn set_umask(mask: u32) {
     UMASK.with(|current| {
         if current.get() == Some(mask) {
             return;
         }
         if current.get().is_none()
-            && let Err(why) = sys::own_umask()
+            && let Err(err) = sys::unshare_fs_attributes()
         {
-            // Without an own umask a thread would change everybody's: files would get wrong modes.
-            tracing::error!(%why, "cannot give a worker thread its own umask");
+            // Without a private umask, this thread changes the umask of the whole process and files
+            // get wrong modes.
+            tracing::error!(%err, "failed to unshare the umask of a worker thread");
         }
         sys::umask(mask);
         current.set(Some(mask));
     });
 }
 
-/// Runs `act` as the caller with the caller's supplementary groups, which a request does not carry: they
-/// are read from the process. For rare requests whose outcome depends on them.
-pub fn with_groups<T>(uid: u32, gid: u32, pid: u32, act: impl FnOnce() -> T) -> T {
+/// Runs `action` with the caller's credentials, including supplementary groups. A FUSE request does
+/// not carry them, so they are read from `/proc`. Use this only for the rare requests whose outcome
+/// depends on them.
+pub fn with_groups<T>(uid: u32, gid: u32, pid: u32, action: impl FnOnce() -> T) -> T {
     as_root();
-    let [groups] = status_of(pid, ["Groups:"]);
-    if let Err(why) = sys::set_thread_groups(&groups) {
-        tracing::debug!(pid, %why, "supplementary groups not taken over");
+    let [groups] = read_proc_status(pid, ["Groups:"]);
+    if let Err(err) = sys::set_thread_groups(&groups) {
+        tracing::debug!(pid, %err, "failed to set the caller's supplementary groups");
     }
     as_caller(uid, gid);
-    let result = act();
+    let result = action();
     as_root();
     let _ = sys::set_thread_groups(&[]);
     result
 }
 
-/// Runs `act`, which changes the content of `live`, as the caller, so that the kernel beneath clears set-id
-/// bits as it must. Whether a set-gid bit without group execution stays depends on the caller's groups.
+/// Runs `action`, which modifies the content of `file`, with the caller's credentials, so that the
+/// backing file system clears set-ID bits correctly.
+///
+/// Supplementary groups are set only if the file has a set-GID bit without group execute
+/// permission, because they decide whether that bit survives.
 pub fn with_credentials<T>(
     uid: u32,
     gid: u32,
     pid: u32,
-    live: &OpenObject,
-    act: impl FnOnce() -> T,
+    file: &OpenObject,
+    action: impl FnOnce() -> T,
 ) -> T {
     if uid != 0
-        && uid != NOBODY
-        && live.has_set_id()
-        && rustix::fs::fstat(live).is_ok_and(|stat| stat.st_mode & 0o2010 == 0o2000)
+        && uid != NO_CALLER
+        && file.has_set_id()
+        && rustix::fs::fstat(file).is_ok_and(|stat| stat.st_mode & 0o2010 == 0o2000)
     {
-        return with_groups(uid, gid, pid, act);
+        return with_groups(uid, gid, pid, action);
     }
     as_caller(uid, gid);
-    act()
+    action()
 }
 
-/// File system uid and gid of a thread. None of the kernel's own, which work for others, as the NFS server does.
-pub fn ids_of(pid: u32) -> Option<(u32, u32)> {
-    let [uids, gids, kernel] = status_of(pid, ["Uid:", "Gid:", "Kthread:"]);
-    (kernel != [1]).then_some((*uids.get(3)?, *gids.get(3)?))
+/// Returns the file system UID and GID of a thread. Returns `None` if they cannot be read, and for
+/// kernel threads, which act on behalf of others (as the NFS server does).
+pub fn thread_fs_ids(pid: u32) -> Option<(u32, u32)> {
+    let [uids, gids, kthread] = read_proc_status(pid, ["Uid:", "Gid:", "Kthread:"]);
+    (kthread != [1]).then_some((*uids.get(3)?, *gids.get(3)?))
 }
 
-/// The numbers in these lines of a thread's status; none of one that cannot be seen from here.
-fn status_of<const N: usize>(pid: u32, keys: [&str; N]) -> [Vec<u32>; N] {
+/// Parses the numbers in the given lines of `/proc/PID/status`. The lists are empty if the thread
+/// is not visible to this process.
+fn read_proc_status<const N: usize>(pid: u32, keys: [&str; N]) -> [Vec<u32>; N] {
     as_root();
     let status = std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
-    // Its name is any bytes.
+    // The thread's name can contain arbitrary bytes.
     let status = String::from_utf8_lossy(&status);
     keys.map(|key| {
         let line = status

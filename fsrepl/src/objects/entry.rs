@@ -1,25 +1,25 @@
-//! What is known of one object, and what of it the table on disk does not have yet.
+//! Entries of the object table, and the changes to them that are not on disk yet.
 
 use crate::id::ObjectId;
 use crate::sys::Handle;
 use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fs::{FileType, Stat};
 
-/// What an object is, as far as opening it goes.
+/// The file type of an object, as far as it affects how the object is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Regular file.
+    /// A regular file.
     File,
     Directory,
-    /// Symbolic link.
+    /// A symbolic link.
     Symlink,
-    /// FIFO, socket, device.
+    /// A FIFO, socket or device node.
     Special,
 }
 
 impl Kind {
-    /// From `st_mode`.
-    pub fn of(mode: u32) -> Kind {
+    /// Returns the kind that `st_mode` encodes.
+    pub fn from_mode(mode: u32) -> Kind {
         match FileType::from_raw_mode(mode) {
             FileType::RegularFile => Kind::File,
             FileType::Directory => Kind::Directory,
@@ -29,31 +29,33 @@ impl Kind {
     }
 }
 
-/// One object.
+/// The object table's entry for one file system object.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// Its local handle.
+    /// The file handle on the backing file system.
     pub handle: Handle,
-    /// Its local inode number.
+    /// The inode number on the backing file system.
     pub inode: u64,
-    /// A directory that held it when it was learnt: a hint.
+    /// The directory in which the object was found. This is only a hint and may be stale.
     pub parent: ObjectId,
-    /// What it is.
+    /// The file type.
     pub kind: Kind,
-    /// Excluded from replication (and everything below it).
+    /// True if the object, and everything below it, is excluded from replication.
     pub local: bool,
-    /// It has lost its last name, and its inode number may soon be another's.
-    pub(super) nameless: bool,
-    /// Its handle is that of what was found under its inode number in this run; otherwise the disk said so, and
-    /// a crash may have lost that it is gone.
+    /// True if the object has lost its last name, so its inode number may soon be reused.
+    pub(super) unlinked: bool,
+    /// True if, in this run, the handle was confirmed against the file that has this inode number.
+    /// Otherwise the entry comes from disk, and a crash may have lost the record of its removal.
     pub(super) verified: bool,
-    /// The sync session in which the secondary learnt the names of this directory; 0 never.
+    /// The resync session in which the secondary received the entries of this directory, or 0 if
+    /// none.
     pub names_epoch: u32,
-    /// The sync session in which the secondary got this object's content and attributes; 0 never.
+    /// The resync session in which the secondary received the content and attributes of this
+    /// object, or 0 if none.
     pub content_epoch: u32,
-    /// Changes whenever its descriptor is closed because it must be opened anew.
-    pub closed: u32,
-    /// How often the kernel was given this object and has not yet said that it forgot it.
+    /// Changes whenever the object's descriptor is closed because it must be reopened.
+    pub close_count: u32,
+    /// The FUSE lookup count: references returned to the kernel and not yet released with FORGET.
     pub lookups: u64,
     /// The kernel has read or written this file since it last forgot it, and may cache its pages.
     pub(super) has_cached_pages: bool,
@@ -63,105 +65,106 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// An entry not known to any secondary yet.
+    /// Creates a verified entry that has not been sent to any secondary.
     pub fn new(handle: Handle, stat: &Stat, parent: ObjectId) -> Entry {
         Entry {
             verified: true,
-            ..Entry::stored(handle, stat.st_ino, Kind::of(stat.st_mode), parent)
+            ..Entry::from_stored(handle, stat.st_ino, Kind::from_mode(stat.st_mode), parent)
         }
     }
 
-    /// What the table on disk keeps.
-    pub(super) fn stored(handle: Handle, inode: u64, kind: Kind, parent: ObjectId) -> Entry {
+    /// Creates an entry from the fields that are stored on disk.
+    pub(super) fn from_stored(handle: Handle, inode: u64, kind: Kind, parent: ObjectId) -> Entry {
         Entry {
             handle,
             inode,
             parent,
             kind,
             local: false,
-            nameless: false,
+            unlinked: false,
             verified: false,
             names_epoch: 0,
             content_epoch: 0,
-            closed: 0,
+            close_count: 0,
             lookups: 0,
             has_cached_pages: false,
             flushed_locally: false,
         }
     }
 
-    /// Whether the table on disk holds it.
-    pub(super) fn lasts(&self) -> bool {
-        !self.local && !self.nameless
+    /// Returns true if the entry belongs in the on-disk table.
+    pub(super) fn is_persistent(&self) -> bool {
+        !self.local && !self.unlinked
     }
 }
 
-// What the table in memory and the one on disk disagree about.
+// Differences between the in-memory table and the on-disk table.
 
-/// What happened to an object since it was written.
+/// A change to an entry since it was last written to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EntryChange {
-    /// It is new: the table on disk has never had it.
+    /// The entry is new and has never been on disk.
     New,
-    /// It must be written; what is in memory counts.
+    /// The entry must be written from its current state in memory.
     Put,
-    /// It is gone, or not to be kept.
-    Gone,
+    /// The entry was removed, or must no longer be stored.
+    Removed,
 }
 
-/// Changes that wait, and those that are being written: both are in front of what is on disk.
+/// Changes that are pending or are being written. Both take precedence over the on-disk table.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct PendingChanges {
     pending: FxHashMap<u64, EntryChange>,
     writing: FxHashMap<u64, EntryChange>,
 }
 
-impl Changes {
-    pub(super) fn note(&mut self, id: ObjectId, change: EntryChange) {
+impl PendingChanges {
+    pub(super) fn record(&mut self, id: ObjectId, change: EntryChange) {
         let before = self.pending.get(&id.0).copied();
-        let written = self.writing.contains_key(&id.0);
+        let being_written = self.writing.contains_key(&id.0);
         let next = match (before, change) {
-            // It came and went: the disk need not know.
-            (Some(EntryChange::New), EntryChange::Gone) if !written => {
+            // The entry was created and removed between two writes, so it never needs to reach the
+            // disk.
+            (Some(EntryChange::New), EntryChange::Removed) if !being_written => {
                 self.pending.remove(&id.0);
                 return;
             }
             (Some(EntryChange::New), EntryChange::Put) => EntryChange::New,
-            (Some(EntryChange::Gone | EntryChange::Put), EntryChange::New) => EntryChange::Put,
-            (None, EntryChange::New) if written => EntryChange::Put,
+            (Some(EntryChange::Removed | EntryChange::Put), EntryChange::New) => EntryChange::Put,
+            (None, EntryChange::New) if being_written => EntryChange::Put,
             (_, change) => change,
         };
         self.pending.insert(id.0, next);
     }
 
-    /// Whether the object is gone, whatever the disk says.
-    pub(super) fn gone(&self, id: ObjectId) -> bool {
-        self.pending.get(&id.0).or_else(|| self.writing.get(&id.0)) == Some(&EntryChange::Gone)
+    /// Returns true if the object has been removed, even if it is still on disk.
+    pub(super) fn is_removed(&self, id: ObjectId) -> bool {
+        self.pending.get(&id.0).or_else(|| self.writing.get(&id.0)) == Some(&EntryChange::Removed)
     }
 
-    /// All that are gone, whatever the disk says.
-    pub(super) fn all_gone(&self) -> FxHashSet<u64> {
-        let both = self.pending.keys().chain(self.writing.keys());
-        both.copied()
-            .filter(|id| self.gone(ObjectId(*id)))
+    /// Returns the IDs of all removed objects that may still be on disk.
+    pub(super) fn removed_ids(&self) -> FxHashSet<u64> {
+        let ids = self.pending.keys().chain(self.writing.keys());
+        ids.copied()
+            .filter(|id| self.is_removed(ObjectId(*id)))
             .collect()
     }
 
-    /// Whether memory has something that the disk has not.
-    pub(super) fn touches(&self, id: ObjectId) -> bool {
+    /// Returns true if the object has a change that is not on disk yet.
+    pub(super) fn has_change(&self, id: ObjectId) -> bool {
         self.pending.contains_key(&id.0) || self.writing.contains_key(&id.0)
     }
 
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn pending_count(&self) -> usize {
         self.pending.len()
     }
 
-    /// New objects less those that are gone.
-    pub(super) fn growth(&self) -> i64 {
+    /// Returns the number of new objects minus the number of removed ones.
+    pub(super) fn net_growth(&self) -> i64 {
         let count = |change: &EntryChange| match change {
             EntryChange::New => 1,
             EntryChange::Put => 0,
-            EntryChange::Gone => -1,
+            EntryChange::Removed => -1,
         };
         self.pending
             .values()
@@ -170,25 +173,26 @@ impl Changes {
             .sum()
     }
 
-    /// Everything that waits is being written from here on; in the order of ids.
-    pub(super) fn begin(&mut self) -> Vec<(ObjectId, EntryChange)> {
+    /// Marks all pending changes as being written, and returns them sorted by ID.
+    pub(super) fn begin_write(&mut self) -> Vec<(ObjectId, EntryChange)> {
         self.writing = std::mem::take(&mut self.pending);
-        let mut all: Vec<_> = self
+        let mut changes: Vec<_> = self
             .writing
             .iter()
             .map(|(id, change)| (ObjectId(*id), *change))
             .collect();
-        all.sort_unstable_by_key(|(id, _)| *id);
-        all
+        changes.sort_unstable_by_key(|(id, _)| *id);
+        changes
     }
 
-    /// It is written.
-    pub(super) fn done(&mut self) {
+    /// Discards the changes that were written successfully.
+    pub(super) fn finish_write(&mut self) {
         self.writing = FxHashMap::default();
     }
 
-    /// It is not, or perhaps it is: it waits again, behind what came later.
-    pub(super) fn put_back(&mut self) {
+    /// Requeues the changes of a failed write, which may or may not have reached the disk. Later
+    /// changes to the same object take precedence.
+    pub(super) fn requeue_failed_write(&mut self) {
         for (id, change) in std::mem::take(&mut self.writing) {
             let change = if change == EntryChange::New {
                 EntryChange::Put
@@ -199,22 +203,23 @@ impl Changes {
         }
     }
 
-    pub(super) fn forget(&mut self, forgotten: impl Fn(ObjectId) -> bool) {
-        self.pending.retain(|id, _| !forgotten(ObjectId(*id)));
+    pub(super) fn discard_pending(&mut self, should_discard: impl Fn(ObjectId) -> bool) {
+        self.pending.retain(|id, _| !should_discard(ObjectId(*id)));
     }
 }
 
-/// What the running session had told of objects that left memory, a bit each: ids are dense.
+/// The resync state of entries that were evicted from memory. Object IDs are dense, so it is stored
+/// in bitmaps.
 #[derive(Default)]
-pub(super) struct SessionBits {
+pub(super) struct EvictedEpochs {
     epoch: u32,
-    /// By id / 64: names, content.
+    /// The bitmaps for names and for content, keyed by `id / 64`.
     bits: FxHashMap<u64, (u64, u64)>,
 }
 
-impl SessionBits {
-    /// Keeps the epochs of an object that leaves memory. Only the newest session's count.
-    pub(super) fn keep(&mut self, id: ObjectId, (names, content): (u32, u32)) {
+impl EvictedEpochs {
+    /// Saves the epochs of an entry that is being evicted. Only the newest session is retained.
+    pub(super) fn save(&mut self, id: ObjectId, (names, content): (u32, u32)) {
         let newest = names.max(content);
         if newest > self.epoch {
             self.epoch = newest;
@@ -224,21 +229,21 @@ impl SessionBits {
             return;
         }
         let bit = 1 << (id.0 % 64);
-        let place = self.bits.entry(id.0 / 64).or_default();
-        place.0 |= if names == newest { bit } else { 0 };
-        place.1 |= if content == newest { bit } else { 0 };
+        let bitmaps = self.bits.entry(id.0 / 64).or_default();
+        bitmaps.0 |= if names == newest { bit } else { 0 };
+        bitmaps.1 |= if content == newest { bit } else { 0 };
     }
 
-    /// Gives them back: (names, content).
+    /// Removes and returns the saved epochs as (names, content). An epoch is 0 if none was saved.
     pub(super) fn take(&mut self, id: ObjectId) -> (u32, u32) {
         let bit = 1 << (id.0 % 64);
-        let Some(place) = self.bits.get_mut(&(id.0 / 64)) else {
+        let Some(bitmaps) = self.bits.get_mut(&(id.0 / 64)) else {
             return (0, 0);
         };
         let epoch = |bits: u64| if bits & bit == 0 { 0 } else { self.epoch };
-        let epochs = (epoch(place.0), epoch(place.1));
-        place.0 &= !bit;
-        place.1 &= !bit;
+        let epochs = (epoch(bitmaps.0), epoch(bitmaps.1));
+        bitmaps.0 &= !bit;
+        bitmaps.1 &= !bit;
         epochs
     }
 }

@@ -1,4 +1,4 @@
-//! Inode flags, as chattr(1) sets them, and acting on what they lock.
+//! Inode flags as set by chattr(1), and operations on immutable or append-only objects.
 
 use super::OpenObject;
 use crate::sys::{self, Sys};
@@ -6,136 +6,140 @@ use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::io::Errno;
 
-/// Flags that matter to applications and can be set: immutable, append-only, nodump, noatime, sync, dirsync.
-const KEPT: u32 = 0x10 | 0x20 | 0x40 | 0x80 | 0x8 | 0x1_0000;
+/// The flags that are replicated: immutable, append-only, nodump, noatime, sync and dirsync. They
+/// are settable and visible to applications.
+const REPLICATED_FLAGS: u32 = 0x10 | 0x20 | 0x40 | 0x80 | 0x8 | 0x1_0000;
 
-/// Of those, what keeps an object from being moved, linked and given times: immutable, append-only.
+/// The immutable and append-only flags. They prevent renaming, linking and setting timestamps.
 pub const LOCKING: u32 = 0x10 | 0x20;
 
-/// Held while flags are off an inode for a moment.
-static STILL: ReentrantMutex<()> = ReentrantMutex::new(());
+/// Held while the flags of any inode are temporarily cleared.
+static FLAGS_LOCK: ReentrantMutex<()> = ReentrantMutex::new(());
 
-/// Until this is dropped nobody else takes flags off for a moment, to act on what is locked: who read or set them in
-/// between would take for lasting what is not, or lose it again. Only system calls may be made meanwhile.
-pub fn still() -> ReentrantMutexGuard<'static, ()> {
-    STILL.lock()
+/// Prevents other threads from temporarily clearing inode flags until the guard is dropped.
+///
+/// Without it, a reader could mistake the temporary flags for the real ones, and a concurrent
+/// update could be lost. The holder may only make system calls and must not take other locks.
+pub fn lock_flags() -> ReentrantMutexGuard<'static, ()> {
+    FLAGS_LOCK.lock()
 }
 
-fn all(fd: BorrowedFd<'_>) -> Option<[u8; 8]> {
+fn read_raw(fd: BorrowedFd<'_>) -> Option<[u8; 8]> {
     let mut data = [0; 8];
-    sys::inode_flags(fd, sys::GET_FLAGS, &mut data).ok()?;
+    sys::inode_flags_ioctl(fd, sys::GET_FLAGS, &mut data).ok()?;
     Some(data)
 }
 
-fn number(data: [u8; 8]) -> u32 {
+fn decode_flags(data: [u8; 8]) -> u32 {
     u32::from_ne_bytes([data[0], data[1], data[2], data[3]])
 }
 
-/// The flags of an object, where its file system has them.
-pub fn get(live: &OpenObject) -> Option<u32> {
-    of(live.as_fd())
+/// Returns the replicated flags of an object, or `None` if its file system does not support flags.
+pub fn get(object: &OpenObject) -> Option<u32> {
+    get_fd(object.as_fd())
 }
 
-/// The same of anything that is open, but not by its path only.
-pub fn of(fd: BorrowedFd<'_>) -> Option<u32> {
-    let _still = still();
-    all(fd).map(|data| number(data) & KEPT)
+/// Like [`get`], for any descriptor that was not opened with `O_PATH`.
+pub fn get_fd(fd: BorrowedFd<'_>) -> Option<u32> {
+    let _guard = lock_flags();
+    read_raw(fd).map(|data| decode_flags(data) & REPLICATED_FLAGS)
 }
 
-/// Sets the flags if they differ; true if something was changed.
-pub fn set(live: &OpenObject, wanted: u32) -> bool {
-    change(live.as_fd(), wanted)
+/// Sets the replicated flags if they differ. Returns true if they were changed.
+pub fn set(object: &OpenObject, desired: u32) -> bool {
+    set_fd(object.as_fd(), desired)
 }
 
-/// The same of anything that is open, but not by its path only.
-pub fn change(fd: BorrowedFd<'_>, wanted: u32) -> bool {
-    let _still = still();
-    let Some(mut data) = all(fd) else {
+/// Like [`set`], for any descriptor that was not opened with `O_PATH`.
+pub fn set_fd(fd: BorrowedFd<'_>, desired: u32) -> bool {
+    let _guard = lock_flags();
+    let Some(mut data) = read_raw(fd) else {
         return false;
     };
-    let present = number(data);
-    let next = present & !KEPT | wanted & KEPT;
-    if next == present {
+    let current = decode_flags(data);
+    let next = current & !REPLICATED_FLAGS | desired & REPLICATED_FLAGS;
+    if next == current {
         return false;
     }
     data[..4].copy_from_slice(&next.to_ne_bytes());
-    sys::inode_flags(fd, sys::SET_FLAGS, &mut data).is_ok()
+    sys::inode_flags_ioctl(fd, sys::SET_FLAGS, &mut data).is_ok()
 }
 
 /// Gives `file` the project ID of `dir`, as if it had been created there.
 pub fn inherit_project(file: BorrowedFd<'_>, dir: BorrowedFd<'_>) -> Sys<()> {
     /// The position of `fsx_projid` in `struct fsxattr`.
     const PROJECT_ID: std::ops::Range<usize> = 12..16;
-    let _still = still();
-    let (mut of_file, mut of_dir) = ([0; 28], [0; 28]);
-    sys::inode_flags(dir, sys::GET_FSXATTR, &mut of_dir)?;
-    sys::inode_flags(file, sys::GET_FSXATTR, &mut of_file)?;
-    of_file[PROJECT_ID].copy_from_slice(&of_dir[PROJECT_ID]);
-    sys::inode_flags(file, sys::SET_FSXATTR, &mut of_file)
+    let _guard = lock_flags();
+    let (mut file_attrs, mut dir_attrs) = ([0; 28], [0; 28]);
+    sys::inode_flags_ioctl(dir, sys::GET_FSXATTR, &mut dir_attrs)?;
+    sys::inode_flags_ioctl(file, sys::GET_FSXATTR, &mut file_attrs)?;
+    file_attrs[PROJECT_ID].copy_from_slice(&dir_attrs[PROJECT_ID]);
+    sys::inode_flags_ioctl(file, sys::SET_FSXATTR, &mut file_attrs)
 }
 
-/// Does what an immutable or append-only object does not allow, and locks it again.
-pub fn unlocked<T>(live: &OpenObject, act: impl FnOnce() -> T) -> T {
-    let _still = still();
-    let flags = get(live).unwrap_or(0);
-    set(live, flags & !LOCKING);
-    let outcome = act();
-    set(live, flags);
+/// Runs `action` with the object's immutable and append-only flags cleared, and then restores them.
+pub fn with_unlocked<T>(object: &OpenObject, action: impl FnOnce() -> T) -> T {
+    let _guard = lock_flags();
+    let flags = get(object).unwrap_or(0);
+    set(object, flags & !LOCKING);
+    let outcome = action();
+    set(object, flags);
     outcome
 }
 
-/// Something immutable or append-only that was unlocked, until this is dropped.
-pub struct Unlocked<'a> {
+/// A guard that keeps an object's immutable and append-only flags cleared until it is dropped.
+pub struct UnlockGuard<'a> {
     fd: BorrowedFd<'a>,
     flags: [u8; 8],
-    _still: ReentrantMutexGuard<'static, ()>,
+    _guard: ReentrantMutexGuard<'static, ()>,
 }
 
-impl<'a> Unlocked<'a> {
-    /// None if it is not locked.
-    fn new(fd: BorrowedFd<'a>) -> Sys<Option<Unlocked<'a>>> {
-        let still = still();
+impl<'a> UnlockGuard<'a> {
+    /// Clears the locking flags. Returns `None` if the object has none.
+    fn new(fd: BorrowedFd<'a>) -> Sys<Option<UnlockGuard<'a>>> {
+        let guard = lock_flags();
         let mut data = [0; 8];
-        match sys::inode_flags(fd, sys::GET_FLAGS, &mut data) {
-            // A file system without flags.
+        match sys::inode_flags_ioctl(fd, sys::GET_FLAGS, &mut data) {
+            // The file system does not support inode flags.
             Err(Errno::NOTTY | Errno::OPNOTSUPP | Errno::NOSYS) => return Ok(None),
             other => other?,
         }
         let before = data;
-        let present = u32::from_ne_bytes([data[0], data[1], data[2], data[3]]);
-        if present & LOCKING == 0 {
+        let current = u32::from_ne_bytes([data[0], data[1], data[2], data[3]]);
+        if current & LOCKING == 0 {
             return Ok(None);
         }
-        data[..4].copy_from_slice(&(present & !LOCKING).to_ne_bytes());
-        sys::inode_flags(fd, sys::SET_FLAGS, &mut data)?;
-        Ok(Some(Unlocked {
+        data[..4].copy_from_slice(&(current & !LOCKING).to_ne_bytes());
+        sys::inode_flags_ioctl(fd, sys::SET_FLAGS, &mut data)?;
+        Ok(Some(UnlockGuard {
             fd,
             flags: before,
-            _still: still,
+            _guard: guard,
         }))
     }
 }
 
-impl Drop for Unlocked<'_> {
+impl Drop for UnlockGuard<'_> {
     fn drop(&mut self) {
-        // What is gone for good needs no flags.
-        let _ = sys::inode_flags(self.fd, sys::SET_FLAGS, &mut self.flags);
+        // Errors are ignored, because the object may have been deleted.
+        let _ = sys::inode_flags_ioctl(self.fd, sys::SET_FLAGS, &mut self.flags);
     }
 }
 
-/// Unlocks all of `fds`.
-pub fn unlock_all<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<Unlocked<'a>>> {
+/// Clears the immutable and append-only flags of all `fds` until the returned guards are dropped.
+pub fn unlock_all<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<UnlockGuard<'a>>> {
     fds.iter()
-        .filter_map(|fd| Unlocked::new(*fd).transpose())
+        .filter_map(|fd| UnlockGuard::new(*fd).transpose())
         .collect()
 }
 
-/// Acts; where an immutable or append-only object forbids it, with all of `fds` unlocked meanwhile.
-pub fn freely<T>(fds: &[BorrowedFd<'_>], act: impl Fn() -> Sys<T>) -> Sys<T> {
-    match act() {
+/// Runs `action`. If it fails with `EPERM`, retries it with the immutable and append-only flags of
+/// all `fds` temporarily cleared.
+pub fn retry_unlocked<T>(fds: &[BorrowedFd<'_>], action: impl Fn() -> Sys<T>) -> Sys<T> {
+    match action() {
         Err(Errno::PERM) => {}
         other => return other,
     }
     let _unlocked = unlock_all(fds)?;
-    act()
+    action()
 }

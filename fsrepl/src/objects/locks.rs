@@ -1,21 +1,23 @@
-//! Locks on objects: a fixed table, so that millions of objects need no lock of their own.
+//! Per-object locks, implemented as a fixed table of shards so that millions of objects do not each
+//! need a lock.
 //!
-//! What must hold: operations on one object take their sequence number and are applied locally under its
-//! lock, so that both happen in the same order. Several locks are taken together and in one order only.
+//! Invariant: an operation is applied locally and gets its sequence number under the object's lock,
+//! so that both happen in the same order. Multiple locks are taken together and always in shard
+//! order.
 
 use crate::id::ObjectId;
 use crate::limits::LOCK_SHARDS;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-/// The table.
+/// The table of object locks.
 pub struct Locks {
     shards: Box<[Mutex<()>]>,
-    waiting: AtomicUsize,
+    waiters: AtomicUsize,
 }
 
-/// Locks held until dropped.
-pub struct Held<'a> {
+/// Holds one or more object locks until it is dropped.
+pub struct LockGuard<'a> {
     _guards: [Option<MutexGuard<'a, ()>>; 4],
 }
 
@@ -23,7 +25,7 @@ impl Default for Locks {
     fn default() -> Self {
         Locks {
             shards: (0..LOCK_SHARDS).map(|_| Mutex::new(())).collect(),
-            waiting: AtomicUsize::new(0),
+            waiters: AtomicUsize::new(0),
         }
     }
 }
@@ -33,30 +35,30 @@ impl Locks {
         (id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % LOCK_SHARDS
     }
 
-    fn lock(&self, shard: usize) -> MutexGuard<'_, ()> {
+    fn lock_shard(&self, shard: usize) -> MutexGuard<'_, ()> {
         self.shards[shard].try_lock().unwrap_or_else(|| {
-            self.waiting.fetch_add(1, SeqCst);
+            self.waiters.fetch_add(1, SeqCst);
             let guard = self.shards[shard].lock();
-            self.waiting.fetch_sub(1, SeqCst);
+            self.waiters.fetch_sub(1, SeqCst);
             guard
         })
     }
 
-    /// Whether somebody waits for an object that another one has.
-    pub fn are_waited_for(&self) -> bool {
-        self.waiting.load(SeqCst) > 0
+    /// Returns true if any thread is blocked on an object lock.
+    pub fn has_waiters(&self) -> bool {
+        self.waiters.load(SeqCst) > 0
     }
 
     /// Locks one object.
-    pub fn one(&self, id: ObjectId) -> Held<'_> {
-        Held {
-            _guards: [Some(self.lock(Self::shard(id))), None, None, None],
+    pub fn lock_one(&self, id: ObjectId) -> LockGuard<'_> {
+        LockGuard {
+            _guards: [Some(self.lock_shard(Self::shard(id))), None, None, None],
         }
     }
 
-    /// Locks one object if nobody holds it.
-    pub fn try_one(&self, id: ObjectId) -> Option<Held<'_>> {
-        Some(Held {
+    /// Locks one object, or returns `None` if its lock is already held.
+    pub fn try_lock_one(&self, id: ObjectId) -> Option<LockGuard<'_>> {
+        Some(LockGuard {
             _guards: [
                 Some(self.shards[Self::shard(id)].try_lock()?),
                 None,
@@ -66,12 +68,9 @@ impl Locks {
         })
     }
 
-    /// Locks up to four objects; ids may repeat.
-    pub fn many(&self, ids: &[ObjectId]) -> Held<'_> {
-        assert!(
-            ids.len() <= 4,
-            "no operation touches more than four objects"
-        );
+    /// Locks up to four objects. IDs may repeat.
+    pub fn lock_many(&self, ids: &[ObjectId]) -> LockGuard<'_> {
+        assert!(ids.len() <= 4, "an operation may lock at most four objects");
         let mut shards = [usize::MAX; 4];
         for (slot, id) in shards.iter_mut().zip(ids) {
             *slot = Self::shard(*id);
@@ -81,11 +80,11 @@ impl Locks {
         let mut previous = usize::MAX;
         for (guard, shard) in guards.iter_mut().zip(shards) {
             if shard != usize::MAX && shard != previous {
-                *guard = Some(self.lock(shard));
+                *guard = Some(self.lock_shard(shard));
                 previous = shard;
             }
         }
-        Held { _guards: guards }
+        LockGuard { _guards: guards }
     }
 }
 
@@ -94,11 +93,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_object_twice_does_not_deadlock() {
+    fn locking_same_object_twice_does_not_deadlock() {
         let locks = Locks::default();
-        let held = locks.many(&[ObjectId(7), ObjectId(7), ObjectId(8)]);
-        assert!(locks.try_one(ObjectId(7)).is_none());
-        drop(held);
-        assert!(locks.try_one(ObjectId(7)).is_some());
+        let guard = locks.lock_many(&[ObjectId(7), ObjectId(7), ObjectId(8)]);
+        assert!(locks.try_lock_one(ObjectId(7)).is_none());
+        drop(guard);
+        assert!(locks.try_lock_one(ObjectId(7)).is_some());
     }
 }

@@ -1,29 +1,29 @@
-//! What the objects of a replica are called and how they are reached: ids, local file handles, open
-//! descriptors, locks, and modification times not written yet.
+//! Identifies and accesses the objects of a replica: IDs, file handles, cached descriptors, locks
+//! and pending modification times.
 
 mod copy_before_write;
 pub mod credentials;
 mod entry;
+mod excluded_names;
+mod fd_cache;
 pub mod flags;
-mod live;
 mod locks;
-mod outside;
 mod store;
 mod table;
 mod times;
 pub mod trees;
 mod unnamed;
 
-pub use copy_before_write::Saver;
+pub use copy_before_write::SnapshotWriter;
 pub use entry::{Entry, Kind};
-pub use live::{Cursor, DirEntry, OpenObject};
-pub use locks::{Held, Locks};
-pub use outside::Outside;
+pub use excluded_names::ExcludedNames;
+pub use fd_cache::{DirCursor, DirEntry, OpenObject};
+pub use locks::{LockGuard, Locks};
 pub use table::Table;
-pub use times::{Lazy, Times, now as times_now};
+pub use times::{Housekeeper, Times, now as times_now};
 
 use crate::activity_log::DirtySet;
-use crate::id::{ObjectId, Stamp};
+use crate::id::{ObjectId, Timestamp};
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -35,88 +35,93 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// Where identity, change tracking and kept trees live: in the root of the replicated directory, never
-/// visible through the mount.
-pub const HIDDEN: &str = ".understudy";
+/// The name of the metadata directory, which holds the identity, the activity log and conflict
+/// copies.
+///
+/// It is in the root of the backing directory and is never visible through the mount.
+pub const META_DIR: &str = ".understudy";
 
 /// All objects of one replica on this node.
 pub struct Objects {
     root: Arc<OwnedFd>,
-    /// Ids, handles, inode numbers.
+    /// Maps IDs to file handles and inode numbers.
     pub table: Table,
-    /// Locks by id.
+    /// The per-object locks.
     pub locks: Locks,
-    /// Modification times that are decided but not written.
+    /// Modification times that have been assigned but not yet written.
     pub times: Times,
-    /// Excluded names that were met.
-    pub outside: Outside,
-    /// A mirror in which something is excluded: what a directory still holds here when the primary removes it.
+    /// The excluded names encountered so far.
+    pub outside: ExcludedNames,
+    /// Whether this is a mirror with exclusions, so that a directory may still hold local entries
+    /// when the primary removes it.
     pub has_leftovers: AtomicBool,
-    live: live::Cache,
+    live: fd_cache::DescriptorCache,
     unnamed: unnamed::Unnamed,
-    /// The state before a resync, while one runs here.
-    keep: RwLock<Option<Arc<dyn Saver>>>,
-    keeping: AtomicBool,
+    /// The pre-resync snapshot, while this node is the target of a resync.
+    snapshot: RwLock<Option<Arc<dyn SnapshotWriter>>>,
+    has_snapshot: AtomicBool,
 }
 
 impl Objects {
-    /// Starts with the root only, and keeps ids in memory. `root` is a readable descriptor of the directory on the
-    /// private mount.
+    /// Creates an in-memory object table that contains only the root.
+    ///
+    /// `root` is a readable descriptor of the backing directory on the private mount.
     pub fn new(root: OwnedFd) -> Sys<Objects> {
         let stat = rustix::fs::fstat(&root)?;
         let handle = sys::name_to_handle(root.as_fd(), c"")?;
-        Ok(Objects::over(
+        Ok(Objects::with_table(
             root,
             Table::new(stat.st_dev),
             Entry::new(handle, &stat, ObjectId::ROOT),
         ))
     }
 
-    /// Starts with what the table in `hidden` (the hidden directory) knows, which one engine at a time can have open.
-    /// A table that cannot be read is begun anew.
-    pub fn open(root: OwnedFd, hidden: impl AsFd) -> io::Result<Objects> {
+    /// Opens the persistent object table in `meta_dir`, which only one engine at a time can have
+    /// open. An unreadable table is recreated.
+    pub fn open(root: OwnedFd, meta_dir: impl AsFd) -> io::Result<Objects> {
         let stat = rustix::fs::fstat(&root)?;
         let handle = sys::name_to_handle(root.as_fd(), c"")?;
-        let (store, meta) = store::Store::open(hidden, &handle)?;
-        Ok(Objects::over(
+        let (store, meta) = store::Store::open(meta_dir, &handle)?;
+        Ok(Objects::with_table(
             root,
-            Table::over(stat.st_dev, store, meta)?,
+            Table::with_store(stat.st_dev, store, meta)?,
             Entry::new(handle, &stat, ObjectId::ROOT),
         ))
     }
 
-    fn over(root: OwnedFd, table: Table, entry: Entry) -> Objects {
+    fn with_table(root: OwnedFd, table: Table, entry: Entry) -> Objects {
         table.insert(ObjectId::ROOT, entry);
         Objects {
             root: Arc::new(root),
             table,
             locks: Locks::default(),
             times: Times::default(),
-            outside: Outside::default(),
+            outside: ExcludedNames::default(),
             has_leftovers: AtomicBool::new(false),
-            live: live::Cache::default(),
+            live: fd_cache::DescriptorCache::default(),
             unnamed: Default::default(),
-            keep: RwLock::default(),
-            keeping: AtomicBool::new(false),
+            snapshot: RwLock::default(),
+            has_snapshot: AtomicBool::new(false),
         }
     }
 
-    /// Forgets all objects above `floor`, but never the root, with what is open of them. Nobody may use them meanwhile.
+    /// Forgets all objects with IDs above `floor`, except the root, and closes their descriptors.
+    /// They must not be in use.
     pub fn forget_above(&self, floor: ObjectId) -> io::Result<()> {
         let floor = floor.max(ObjectId::ROOT);
-        self.write_old_times(0);
+        self.write_pending_mtimes(0);
         self.live.clear();
-        self.table.forget_above(floor)
+        self.table.remove_above(floor)
     }
 
-    /// Forgets all objects but the root. Nobody may use them meanwhile.
+    /// Forgets all objects except the root. They must not be in use.
     pub fn clear(&self) -> io::Result<()> {
-        self.write_old_times(0);
+        self.write_pending_mtimes(0);
         self.live.clear();
         self.table.clear()
     }
 
-    /// The root directory's descriptor, readable.
+    /// Returns a readable descriptor of the root directory.
     pub fn root(&self) -> BorrowedFd<'_> {
         self.root.as_fd()
     }
@@ -134,24 +139,27 @@ impl Objects {
         match entry.kind {
             Kind::File => match open(libc::O_RDWR) {
                 Ok(fd) => Ok(live(fd, Ok(()))),
-                // An append-only inode opens for writing only with O_APPEND, an immutable one not at all.
-                Err(why @ (Errno::PERM | Errno::ROFS | Errno::ACCESS)) => {
+                // An append-only inode can be opened for writing only with `O_APPEND`, and an
+                // immutable one not at all.
+                Err(err @ (Errno::PERM | Errno::ROFS | Errno::ACCESS)) => {
                     match open(libc::O_RDWR | libc::O_APPEND) {
-                        Ok(fd) => Ok(live(fd, Ok(())).appending()),
-                        Err(_) => Ok(live(open(libc::O_RDONLY)?, Err(why))),
+                        Ok(fd) => Ok(live(fd, Ok(())).into_append_only()),
+                        Err(_) => Ok(live(open(libc::O_RDONLY)?, Err(err))),
                     }
                 }
-                Err(why) => Err(why),
+                Err(err) => Err(err),
             },
             Kind::Directory => Ok(live(open(libc::O_RDONLY | libc::O_DIRECTORY)?, Ok(()))),
             _ => Ok(live(open(libc::O_PATH)?, Err(Errno::PERM))),
         }
     }
 
-    /// The open object; opened by its handle when it is not. ESTALE when it is gone.
-    pub fn live(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
+    /// Returns the cached descriptor of `id`, opening the object by handle if necessary.
+    ///
+    /// Fails with `ESTALE` if the object no longer exists.
+    pub fn get_or_open(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
         if let Some(live) = self.live.get(id) {
-            if live.flushable() {
+            if live.is_flushable() {
                 return Ok(live);
             }
             credentials::as_root();
@@ -164,48 +172,50 @@ impl Objects {
         loop {
             let entry = self.table.get(id).ok_or(Errno::STALE)?;
             let live = self.open_object(id, &entry)?;
-            // It may have been closed meanwhile because it can be opened in another way than before.
-            if let Some(live) = self.live.put(live, || {
-                self.table.look(id, |now| now.closed) == Some(entry.closed)
+            // Another thread may have closed the object meanwhile because its permitted access mode
+            // changed. In that case, open it again.
+            if let Some(live) = self.live.insert(live, || {
+                self.table.with_entry(id, |now| now.close_count) == Some(entry.close_count)
             }) {
                 return Ok(live);
             }
         }
     }
 
-    /// Adopts a descriptor that was just opened for a new object (readable and writable for files).
+    /// Caches the descriptor of a newly created object. A file must be open for reading and
+    /// writing.
     pub fn adopt(&self, id: ObjectId, kind: Kind, fd: OwnedFd) -> Arc<OpenObject> {
         self.live
-            .put(OpenObject::new(id, kind, fd, Ok(())), || true)
-            .expect("a descriptor of its own counts")
+            .insert(OpenObject::new(id, kind, fd, Ok(())), || true)
+            .expect("an unconditional insert succeeds")
     }
 
-    /// The permission bits of `id` are about to change: what is known of them no longer counts.
-    pub fn mode_changes(&self, id: ObjectId) {
+    /// Invalidates the cached permission bits of `id`. Call it before they change.
+    pub fn invalidate_mode(&self, id: ObjectId) {
         if let Some(live) = self.live.get(id) {
-            live.mode_changes();
+            live.invalidate_mode();
         }
     }
 
-    /// Forgets the descriptor of `id`, so that the next use opens it again.
+    /// Drops the cached descriptor of `id`, so that the next use reopens the object.
     pub fn close(&self, id: ObjectId) {
-        self.table.close(id);
+        self.table.record_close(id);
         self.live.remove(id);
     }
 
     /// Returns the known objects that `dirty` covers. An object may occur more than once.
     pub fn named_by(&self, dirty: &DirtySet) -> impl Iterator<Item = (ObjectId, Kind)> {
-        let above_floor = (ObjectId(dirty.birth_floor.0 + 1), ObjectId(u64::MAX));
+        let above_floor = (ObjectId(dirty.id_high_water.0 + 1), ObjectId(u64::MAX));
         let mut ranges: Vec<_> = dirty.keys().map(|key| key.objects()).collect();
         ranges.push(above_floor);
         ranges.sort_unstable();
         ranges.dedup();
-        let known = |(first, last)| self.table.known_in(first, last);
+        let known = |(first, last)| self.table.objects_in_range(first, last);
         ranges.into_iter().flat_map(known)
     }
 
-    /// Some descriptor of the object, good for metadata only.
-    pub fn any_fd(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
+    /// Returns a descriptor of the object that is suitable for metadata operations only.
+    pub fn open_for_metadata(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
         if let Some(live) = self.live.get(id) {
             return Ok(live);
         }
@@ -216,7 +226,8 @@ impl Objects {
             &entry.handle,
             libc::O_PATH | libc::O_NOFOLLOW,
         )?;
-        // Not cached: a walk over millions of files must not push out what the application has open.
+        // Not cached, so that a walk over millions of files does not evict the application's
+        // descriptors.
         Ok(Arc::new(OpenObject::new(
             id,
             entry.kind,
@@ -225,9 +236,10 @@ impl Objects {
         )))
     }
 
-    /// The object open for reading, without a place among what the application has open: for a walk over many.
-    pub fn for_reading(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
-        if let Some(live) = self.live.get(id).filter(|live| live.flushable()) {
+    /// Opens the object for reading without adding it to the descriptor cache. Intended for walks
+    /// over many objects.
+    pub fn open_for_reading(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
+        if let Some(live) = self.live.get(id).filter(|live| live.is_flushable()) {
             return Ok(live);
         }
         let entry = self.table.get(id).ok_or(Errno::STALE)?;
@@ -246,30 +258,32 @@ impl Objects {
         )))
     }
 
-    /// Attributes as applications must see them: a decided but not yet written modification time included.
+    /// Returns the attributes that applications must see, including a pending modification time.
     pub fn stat(&self, id: ObjectId) -> Sys<Stat> {
-        let live = self.any_fd(id)?;
+        let live = self.open_for_metadata(id)?;
         let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
         self.overlay(id, &mut stat);
         Ok(stat)
     }
 
-    /// Makes attributes read from disk those that applications see: with the decided modification time, and
-    /// without the hidden directory among the links of the root.
+    /// Converts on-disk attributes into those that applications see. It applies a pending
+    /// modification time and excludes the metadata directory from the root's link count.
     pub fn overlay(&self, id: ObjectId, stat: &mut Stat) {
         self.times.overlay(id, stat);
-        if self.unnamed.has(id) {
+        if self.unnamed.contains(id) {
             stat.st_nlink = 0;
         }
         if id == ObjectId::ROOT && stat.st_nlink > 2 {
             credentials::as_root();
-            let hidden = rustix::fs::statat(&*self.root, HIDDEN, AtFlags::SYMLINK_NOFOLLOW);
-            stat.st_nlink -=
-                u64::from(hidden.is_ok_and(|stat| Kind::of(stat.st_mode) == Kind::Directory));
+            let meta_dir = rustix::fs::statat(&*self.root, META_DIR, AtFlags::SYMLINK_NOFOLLOW);
+            stat.st_nlink -= u64::from(
+                meta_dir.is_ok_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory),
+            );
         }
     }
 
-    /// Id of what `name` in `dir` is, given its attributes; learnt now if it was not known.
+    /// Returns the ID of the entry `name` in `dir`, whose attributes are `stat`. Assigns an ID if
+    /// the object has none yet.
     pub fn identify(
         &self,
         dir: BorrowedFd<'_>,
@@ -277,11 +291,12 @@ impl Objects {
         name: &CStr,
         stat: &Stat,
     ) -> Sys<ObjectId> {
-        self.identify_after(dir, parent, name, stat, || Ok(false))
+        self.identify_with_hook(dir, parent, name, stat, || Ok(false))
     }
 
-    /// The same; `before` comes before anybody can meet an id that is learnt now, and says whether it is excluded.
-    pub fn identify_after(
+    /// Like [`Self::identify`], but calls `before` before a newly assigned ID becomes visible to
+    /// other threads. `before` returns true if the object is excluded.
+    pub fn identify_with_hook(
         &self,
         dir: BorrowedFd<'_>,
         parent: ObjectId,
@@ -290,13 +305,13 @@ impl Objects {
         before: impl Fn() -> Sys<bool>,
     ) -> Sys<ObjectId> {
         loop {
-            let trims = self.table.trims();
-            if let Some(id) = self.known(dir, parent, name, stat)? {
+            let trims = self.table.evictions();
+            if let Some(id) = self.find_id(dir, parent, name, stat)? {
                 return Ok(id);
             }
             let handle = sys::name_to_handle(dir, name)?;
             let local = before()?;
-            if let Some(id) = self.table.learn(
+            if let Some(id) = self.table.add_discovered(
                 Entry {
                     local,
                     ..Entry::new(handle, stat, parent)
@@ -308,10 +323,12 @@ impl Objects {
         }
     }
 
-    /// Id of what `name` in `dir` is, given its attributes, if it is known. What only the table on disk says of an
-    /// inode number is verified: a crash may have lost that the object was removed, and the number is another's. An empty
-    /// name is `dir` itself.
-    pub fn known(
+    /// Returns the ID of the entry `name` in `dir`, whose attributes are `stat`, or `None` if it
+    /// has no ID. An empty name refers to `dir` itself.
+    ///
+    /// An inode number found only in the on-disk table is verified by file handle, because a crash
+    /// may have lost the object's removal and the number may have been reused.
+    pub fn find_id(
         &self,
         dir: BorrowedFd<'_>,
         parent: ObjectId,
@@ -324,44 +341,45 @@ impl Objects {
         let Some(id) = self.table.by_inode(stat.st_ino) else {
             return Ok(None);
         };
-        if self.table.look(id, |entry| entry.verified) == Some(true) {
+        if self.table.with_entry(id, |entry| entry.verified) == Some(true) {
             return Ok(Some(id));
         }
         if self
             .table
-            .verify(id, &sys::name_to_handle(dir, name)?, parent)
+            .verify_handle(id, &sys::name_to_handle(dir, name)?, parent)
         {
             return Ok(Some(id));
         }
-        // Is it still the name of that inode? Otherwise the handle says nothing of the object.
+        // If the name now refers to another inode, the handle mismatch proves nothing about this
+        // object.
         if rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH)?.st_ino
             != stat.st_ino
         {
             return Err(Errno::NOENT);
         }
-        tracing::debug!(%id, inode = stat.st_ino, "an object went in a crash");
-        self.removed(id, stat.st_ino);
+        tracing::debug!(%id, inode = stat.st_ino, "dropping an object whose removal was lost in a crash");
+        self.record_removal(id, stat.st_ino);
         Ok(None)
     }
 
-    /// Where files without a name may wait when descriptors are short: inside the hidden directory.
-    pub fn settle(&self, hidden: impl AsFd) -> Sys<()> {
-        self.unnamed.settle(hidden)
+    /// Sets up the directory in `meta_dir` that holds unlinked files when descriptors are scarce.
+    pub fn init_unnamed_dir(&self, meta_dir: impl AsFd) -> Sys<()> {
+        self.unnamed.initialize(meta_dir)
     }
 
-    /// Empties the secondary's staging directory and registers it as [`ObjectId::NAMELESS`]. Called
+    /// Empties the secondary's staging directory and registers it as [`ObjectId::STAGING`]. Called
     /// before and after each session.
-    pub fn take_nameless(&self) -> Sys<()> {
+    pub fn reset_staging_dir(&self) -> Sys<()> {
         let Some(dir) = self
             .unnamed
-            .emptied(|id, inode| self.forget_staged(id, inode))?
+            .clear_for_staging(|id, inode| self.forget_staged(id, inode))?
         else {
             return Ok(());
         };
         let stat = rustix::fs::fstat(dir)?;
         let handle = sys::name_to_handle(dir, c"")?;
         self.table.insert(
-            ObjectId::NAMELESS,
+            ObjectId::STAGING,
             Entry {
                 local: true,
                 ..Entry::new(handle, &stat, ObjectId::ROOT)
@@ -372,41 +390,45 @@ impl Objects {
 
     /// Forgets a staged file that is being removed. Its cached descriptor would keep its space.
     fn forget_staged(&self, id: ObjectId, inode: u64) {
-        if self.table.look(id, |entry| entry.inode) == Some(inode) {
-            self.removed(id, inode);
+        if self.table.with_entry(id, |entry| entry.inode) == Some(inode) {
+            self.record_removal(id, inode);
         }
     }
 
-    /// The primary removed this directory, which is not empty here. What is left in it was excluded, on this node alone, and goes
-    /// with it; where nothing is excluded, this is another tree than the primary's.
+    /// Removes a directory that the primary removed but that is not empty on this node.
+    ///
+    /// The remaining entries are excluded, local files and are removed with it. Fails with
+    /// `ENOTEMPTY` if nothing is excluded, because the trees have then diverged.
     pub fn remove_leftovers(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
         if self.has_leftovers.load(SeqCst) {
-            self.unnamed.swallow(dir, name)
+            self.unnamed.remove_in_background(dir, name)
         } else {
             Err(Errno::NOTEMPTY)
         }
     }
 
-    /// To be called before the last name of a file goes: where descriptors are short it gets a hidden one.
-    pub fn keep_unnamed(&self, id: ObjectId, pin: impl AsFd) {
-        if self.live.many_orphans()
-            && let Err(why) = self.unnamed.keep(id, pin)
+    /// Gives a file a hidden link if descriptors are scarce. Call it before the file's last name is
+    /// removed.
+    pub fn prepare_last_unlink(&self, id: ObjectId, pin: impl AsFd) {
+        if self.live.has_many_orphans()
+            && let Err(err) = self.unnamed.add_link(id, pin)
         {
-            // A full disk must not prevent removals: a descriptor keeps it.
-            tracing::debug!(%id, %why, "no hidden name for a removed file");
+            // A full disk must not prevent an unlink. An open descriptor pins the file instead.
+            tracing::debug!(%id, %err, "failed to create a hidden link for an unlinked file");
         }
     }
 
-    /// The last name did not go after all.
-    pub fn keeps_name(&self, id: ObjectId) {
-        self.unnamed.forget(id);
+    /// Undoes [`Self::prepare_last_unlink`] after the unlink has failed.
+    pub fn cancel_last_unlink(&self, id: ObjectId) {
+        self.unnamed.remove_link(id);
     }
 
-    /// The last name of `id` is removed: `pin` keeps the inode reachable until [`Objects::forget`].
-    pub fn orphan(&self, id: ObjectId, inode: u64, pin: OwnedFd) {
+    /// Records that the last name of `id` was removed. `pin` keeps the inode reachable until
+    /// [`Objects::forget`].
+    pub fn mark_orphan(&self, id: ObjectId, inode: u64, pin: OwnedFd) {
         self.table.unlink_inode(inode, id);
-        if !self.unnamed.has(id) {
-            self.live.orphan(
+        if !self.unnamed.contains(id) {
+            self.live.pin_orphan(
                 id,
                 pin,
                 self.table.get(id).map_or(Kind::File, |entry| entry.kind),
@@ -420,12 +442,12 @@ impl Objects {
     pub fn add_orphan(&self, parent: ObjectId, file: OwnedFd) -> Sys<(ObjectId, Stat)> {
         let stat = rustix::fs::fstat(&file)?;
         let id = self.table.add(Entry {
-            nameless: true,
+            unlinked: true,
             ..Entry::new(sys::name_to_handle(file.as_fd(), c"")?, &stat, parent)
         })?;
         credentials::as_root();
-        self.keep_unnamed(id, &file);
-        self.orphan(id, stat.st_ino, file);
+        self.prepare_last_unlink(id, &file);
+        self.mark_orphan(id, stat.st_ino, file);
         Ok((id, stat))
     }
 
@@ -440,29 +462,30 @@ impl Objects {
     ) -> Sys<()> {
         let inode = self
             .table
-            .look(id, |entry| entry.inode)
+            .with_entry(id, |entry| entry.inode)
             .ok_or(Errno::STALE)?;
         // Otherwise a thread that finds the new name first would assign a second ID.
         self.table.link_inode(inode, id);
-        self.with_room(link)
+        self.retry_on_no_space(link)
             .inspect_err(|_| self.table.unlink_inode(inode, id))?;
         if is_excluded {
             self.table.set_local(id);
         }
         self.table
-            .change(id, |entry| (entry.nameless, entry.parent) = (false, parent));
+            .update(id, |entry| (entry.unlinked, entry.parent) = (false, parent));
         self.live.forget_orphan(id);
-        self.unnamed.forget(id);
+        self.unnamed.remove_link(id);
         Ok(())
     }
 
-    /// Runs `act` again while it finds no room and a file that was just removed may still be making some.
-    pub fn with_room<T>(&self, mut act: impl FnMut() -> Sys<T>) -> Sys<T> {
+    /// Runs `operation`, retrying on `ENOSPC` or `EDQUOT` while a recently unlinked file may still
+    /// free space.
+    pub fn retry_on_no_space<T>(&self, mut operation: impl FnMut() -> Sys<T>) -> Sys<T> {
         loop {
-            // Asked before: room that came meanwhile is worth one more attempt.
-            let may_come = self.live.room_may_come();
-            match act() {
-                Err(Errno::NOSPC | Errno::DQUOT) if may_come => {
+            // Checked first, because space freed during the attempt justifies another one.
+            let may_free_space = self.live.may_free_space_soon();
+            match operation() {
+                Err(Errno::NOSPC | Errno::DQUOT) if may_free_space => {
                     std::thread::sleep(std::time::Duration::from_millis(1))
                 }
                 other => return other,
@@ -470,103 +493,108 @@ impl Objects {
         }
     }
 
-    /// Whether the object has no name any more.
+    /// Returns true if the object no longer has a name.
     pub fn is_orphan(&self, id: ObjectId) -> bool {
-        self.live.is_orphan(id) || self.unnamed.has(id)
+        self.live.is_orphan(id) || self.unnamed.contains(id)
     }
 
-    /// The kernel is being given this object once more.
-    pub fn looked_up(&self, id: ObjectId) {
-        self.table.change(id, |entry| entry.lookups += 1);
+    /// Increments the kernel's lookup count for the object.
+    pub fn count_lookup(&self, id: ObjectId) {
+        self.table.update(id, |entry| entry.lookups += 1);
     }
 
-    /// The kernel gives back `lookups` of what it was given. Counted, because what it forgot earlier may be
-    /// read after a later lookup and removal: only the last one ends an object without a name.
+    /// Decrements the kernel's lookup count by `lookups`.
+    ///
+    /// Counting is necessary because an earlier FORGET may be read after a later lookup and unlink.
+    /// An orphan is released only when the count reaches zero.
     pub fn forget_lookups(&self, id: ObjectId, lookups: u64) {
-        let mut left = 0;
-        self.table.change(id, |entry| {
+        let mut remaining = 0;
+        self.table.update(id, |entry| {
             entry.lookups = entry.lookups.saturating_sub(lookups);
             entry.has_cached_pages &= entry.lookups > 0;
-            left = entry.lookups;
+            remaining = entry.lookups;
         });
-        if left == 0 {
+        if remaining == 0 {
             self.forget(id);
         }
     }
 
-    /// Nobody can reach an orphan any more.
+    /// Releases `id` if it is an orphan. Call it once the object is no longer referenced.
     pub fn forget(&self, id: ObjectId) {
         if self.live.forget_orphan(id) || self.forget_unnamed(id) {
             self.table.remove(id);
-            // Somebody may have opened it by its handle while it lost its name; nobody can any more.
+            // Another thread may have opened it by handle while it was being unlinked. That is no
+            // longer possible now.
             self.live.remove(id);
         }
     }
 
     fn forget_unnamed(&self, id: ObjectId) -> bool {
-        if !self.unnamed.has(id) {
+        if !self.unnamed.contains(id) {
             return false;
         }
         self.live.remove(id);
         credentials::as_root();
-        self.unnamed.forget(id)
+        self.unnamed.remove_link(id)
     }
 
-    /// The object is gone from this node (secondary: its last name was removed).
-    pub fn removed(&self, id: ObjectId, inode: u64) {
+    /// Drops all state of an object that no longer exists on this node. On the secondary, this
+    /// happens when its last name is removed.
+    pub fn record_removal(&self, id: ObjectId, inode: u64) {
         self.table.unlink_inode(inode, id);
         self.table.remove(id);
         self.live.remove(id);
         self.times.take(id);
     }
 
-    /// Writes one decided modification time to the file, under the object's lock.
-    pub fn write_time(&self, id: ObjectId) -> Sys<()> {
-        let _held = self.locks.one(id);
-        self.write_time_locked(id)
+    /// Takes the object's lock and writes its pending modification time, if any.
+    pub fn write_mtime(&self, id: ObjectId) -> Sys<()> {
+        let _guard = self.locks.lock_one(id);
+        self.write_mtime_locked(id)
     }
 
-    /// The same, when the caller holds the object's lock.
-    pub fn write_time_locked(&self, id: ObjectId) -> Sys<()> {
+    /// Like [`Self::write_mtime`], for a caller that holds the object's lock.
+    pub fn write_mtime_locked(&self, id: ObjectId) -> Sys<()> {
         let Some(stamp) = self.times.take(id) else {
             return Ok(());
         };
-        let live = self.any_fd(id)?;
-        // Mostly the kernel stamped the file with the same tick; writing it again would only move ctime.
+        let live = self.open_for_metadata(id)?;
+        // The kernel has usually stamped the file with the same tick. Writing it again would only
+        // change ctime.
         let stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
         if mtime(&stat) == stamp {
             return Ok(());
         }
         match set_mtime(live.as_fd(), stamp) {
-            // Append-only objects change and take no times.
+            // Append-only objects can be modified but reject `utimensat`.
             Err(Errno::PERM) => {
-                let live = self.live(id)?;
+                let live = self.get_or_open(id)?;
                 self.before_attributes(&*live)?;
-                flags::unlocked(&live, || set_mtime(live.as_fd(), stamp))
+                flags::with_unlocked(&live, || set_mtime(live.as_fd(), stamp))
             }
             other => other,
         }
     }
 
-    /// Writes decided modification times that are older than `age_ms`; what cannot be written is dropped
-    /// with the object.
-    pub fn write_old_times(&self, age_ms: u64) -> usize {
-        let _still = self.times.still();
+    /// Writes the pending modification times that are older than `age_ms` and returns their number.
+    /// A time that cannot be written is dropped.
+    pub fn write_pending_mtimes(&self, age_ms: u64) -> usize {
+        let _guard = self.times.pause_writeback();
         let old = self.times.older_than(age_ms);
         let written = old.len();
         for id in old {
-            if let Err(why) = self.write_time(id)
-                && why != Errno::STALE
+            if let Err(err) = self.write_mtime(id)
+                && err != Errno::STALE
             {
-                tracing::debug!(%id, %why, "modification time not written");
+                tracing::debug!(%id, %err, "failed to write the modification time");
             }
         }
         written
     }
 }
 
-/// Sets the modification time only.
-pub fn set_mtime(fd: BorrowedFd<'_>, stamp: Stamp) -> Sys<()> {
+/// Sets the modification time and leaves the access time unchanged.
+pub fn set_mtime(fd: BorrowedFd<'_>, stamp: Timestamp) -> Sys<()> {
     use rustix::fs::{Timespec, Timestamps, UTIME_OMIT};
     let omit = Timespec {
         tv_sec: 0,
@@ -583,9 +611,9 @@ pub fn set_mtime(fd: BorrowedFd<'_>, stamp: Stamp) -> Sys<()> {
     rustix::fs::utimensat(fd, c"", &times, AtFlags::EMPTY_PATH)
 }
 
-/// Modification time out of attributes.
-pub fn mtime(stat: &Stat) -> Stamp {
-    Stamp {
+/// Returns the modification time in `stat`.
+pub fn mtime(stat: &Stat) -> Timestamp {
+    Timestamp {
         sec: stat.st_mtime,
         nsec: stat.st_mtime_nsec as u32,
     }
@@ -595,9 +623,10 @@ pub fn mtime(stat: &Stat) -> Stamp {
 mod tests {
     use super::*;
 
-    /// A removal that came while the last orphan was forgotten was not seen any more, and stayed open for good.
+    /// Regression test: an orphan added while the last other orphan was being forgotten was
+    /// overlooked and stayed open forever.
     #[test]
-    fn orphans_come_while_others_are_forgotten() {
+    fn orphans_are_added_and_forgotten_concurrently() {
         let temp = tempfile::tempdir().unwrap();
         let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;
         let root = || rustix::fs::open(temp.path(), flags, rustix::fs::Mode::empty()).unwrap();
@@ -610,18 +639,19 @@ mod tests {
                     for id in (first..first + 20_000).map(ObjectId) {
                         objects
                             .live
-                            .orphan(id, pin.try_clone().unwrap(), Kind::File);
-                        assert!(objects.live.forget_orphan(id), "{id} is not forgotten");
+                            .pin_orphan(id, pin.try_clone().unwrap(), Kind::File);
+                        assert!(objects.live.forget_orphan(id), "{id} was not forgotten");
                     }
                 });
             }
         });
     }
 
-    /// A directory got the inode number of one whose removal a crash lost. Asked for by itself and not by a name, it was
-    /// said to be gone, and a resync left out what lies in it: found by power cuts of machines.
+    /// Regression test from the power-cut tests: a directory reused the inode number of one whose
+    /// removal was lost in a crash. When it was identified by descriptor instead of by name, it was
+    /// reported as missing, and a resync skipped its entries.
     #[test]
-    fn a_directory_with_the_number_of_a_lost_one_is_known_without_its_name() {
+    fn reused_directory_inode_is_identified_by_descriptor() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir(temp.path().join("dir")).unwrap();
         let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;
@@ -635,7 +665,7 @@ mod tests {
         let handle = objects.table.get(ObjectId::ROOT).unwrap().handle;
         objects.table.insert(
             lost,
-            Entry::stored(handle, stat.st_ino, Kind::Directory, ObjectId::ROOT),
+            Entry::from_stored(handle, stat.st_ino, Kind::Directory, ObjectId::ROOT),
         );
         let id = objects
             .identify(dir.as_fd(), ObjectId::ROOT, c"", &stat)
@@ -644,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_opened_before_a_close_is_not_kept() {
+    fn descriptor_opened_before_close_is_not_cached() {
         testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();
@@ -656,17 +686,20 @@ mod tests {
         let id = objects
             .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
             .unwrap();
-        // As `live` does it, with a close by another thread between opening and entering.
+        // Repeat the steps of `get_or_open`, with a close by another thread between opening and
+        // caching.
         let entry = objects.table.get(id).unwrap();
         let opened = objects.open_object(id, &entry).unwrap();
         objects.close(id);
         assert!(
             objects
                 .live
-                .put(opened, || objects.table.look(id, |now| now.closed)
-                    == Some(entry.closed))
+                .insert(opened, || objects
+                    .table
+                    .with_entry(id, |now| now.close_count)
+                    == Some(entry.close_count))
                 .is_none()
         );
-        assert!(objects.live(id).is_ok());
+        assert!(objects.get_or_open(id).is_ok());
     }
 }

@@ -1,9 +1,11 @@
-//! The table of objects on disk: a database that only holds what can be found out again, at the price of
-//! comparing everything. So what cannot be read is put aside, and the next one begins empty.
+//! The on-disk object table, a redb database.
+//!
+//! Its content can be rebuilt at the cost of a full comparison of both replicas. A corrupt database
+//! is therefore renamed and replaced with an empty one.
 
 use super::{Entry, Kind, credentials};
 use crate::id::ObjectId;
-use crate::limits::{OBJECTS_CACHE, OBJECTS_ROOM};
+use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
 use crate::panics::contain;
 use crate::sys::Handle;
 use parking_lot::RwLock;
@@ -23,22 +25,24 @@ use std::sync::atomic::Ordering::Relaxed;
 use uuid::Uuid;
 
 const FILE: &str = "objects.redb";
-const ASIDE: &str = "objects.redb.damaged";
-/// Layout of the tables and of their values.
+const DAMAGED_FILE: &str = "objects.redb.damaged";
+/// The version of the table layout and value encoding.
 const SCHEMA: u64 = 1;
 
 const OBJECTS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("objects");
 const INODES: TableDefinition<'_, u64, u64> = TableDefinition::new("inodes");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
-/// What the table knows beside its objects.
+/// The metadata that is stored together with the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Objects up to this one are in both nodes' tables and on both disks.
+    /// The ID high-water mark. Objects up to this ID are in the tables and on the disks of both
+    /// nodes.
     pub floor: ObjectId,
-    /// Ids from here on were not given yet.
+    /// The first ID that has not been assigned yet.
     pub next: ObjectId,
-    /// The run of a primary that the table followed last; nil for none.
+    /// The incarnation (run) of the primary that this table was last replicated from, or nil if
+    /// none.
     pub incarnation: Uuid,
 }
 
@@ -52,71 +56,71 @@ impl Default for Meta {
     }
 }
 
-/// The database. Errors of kind `InvalidData` say that it is damaged.
+/// The database. An error of kind `InvalidData` means that it is corrupt.
 pub struct Store {
     dir: OwnedFd,
     root: Handle,
-    /// None where opening it again failed.
-    open: RwLock<Option<Open>>,
+    /// The open database, or `None` if reopening it failed.
+    open: RwLock<Option<OpenDatabase>>,
 }
 
-struct Open {
+struct OpenDatabase {
     database: Database,
     file: File,
-    /// Length up to which the file has its room on disk.
-    held: AtomicU64,
+    /// The file length, in bytes, at the time of the last preallocation.
+    preallocated_at: AtomicU64,
 }
 
-impl Open {
-    /// Takes room for what the file may need soon: a full disk must not keep a few changes from being written, when
-    /// nothing new can be made anyway.
-    fn hold_room(&self) {
+impl OpenDatabase {
+    /// Preallocates space beyond the end of the file, so that a few changes can still be written
+    /// when the disk is full. No new objects can be created then anyway.
+    fn preallocate(&self) {
         let Ok(length) = self.file.metadata().map(|metadata| metadata.len()) else {
             return;
         };
-        if length == self.held.load(Relaxed) {
+        if length == self.preallocated_at.load(Relaxed) {
             return;
         }
         match fallocate(
             &self.file,
             FallocateFlags::KEEP_SIZE,
             0,
-            length + OBJECTS_ROOM,
+            length + OBJECTS_PREALLOCATION,
         ) {
-            Ok(()) | Err(Errno::OPNOTSUPP) => self.held.store(length, Relaxed),
-            Err(why) => tracing::debug!(%why, "no room in reserve for the table of objects"),
+            Ok(()) | Err(Errno::OPNOTSUPP) => self.preallocated_at.store(length, Relaxed),
+            Err(err) => tracing::debug!(%err, "failed to preallocate space for the object table"),
         }
     }
 }
 
-/// One transaction's worth of changes.
+/// The changes of one transaction.
 pub struct Batch<'a> {
-    /// Objects to forget.
-    pub gone: &'a [ObjectId],
-    /// Objects to enter, or to enter anew.
+    /// The objects to remove.
+    pub removed: &'a [ObjectId],
+    /// The objects to insert or replace.
     pub put: &'a [(ObjectId, Entry)],
-    /// The rest.
+    /// The new metadata.
     pub meta: Meta,
-    /// Whether it is on disk when the call returns.
+    /// If true, the batch is durable when the write returns.
     pub durable: bool,
 }
 
-fn failed(why: impl Into<redb::Error>) -> io::Error {
-    match why.into() {
-        redb::Error::Io(why) => why,
-        why @ (redb::Error::Corrupted(_)
+fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
+    match err.into() {
+        redb::Error::Io(err) => err,
+        err @ (redb::Error::Corrupted(_)
         | redb::Error::UpgradeRequired(_)
         | redb::Error::RepairAborted
         | redb::Error::TableTypeMismatch { .. }
         | redb::Error::TableIsMultimap(_)
         | redb::Error::TypeDefinitionChanged { .. }) => {
-            io::Error::new(io::ErrorKind::InvalidData, why.to_string())
+            io::Error::new(io::ErrorKind::InvalidData, err.to_string())
         }
         redb::Error::DatabaseAlreadyOpen => io::Error::new(
             io::ErrorKind::ResourceBusy,
-            "another engine has the table of objects open",
+            "the object table is in use by another engine",
         ),
-        why => io::Error::other(why.to_string()),
+        err => io::Error::other(err.to_string()),
     }
 }
 
@@ -128,11 +132,12 @@ impl Drop for Store {
 }
 
 impl Store {
-    /// Opens the database in `dir` (the hidden directory), or makes it. `root` is the handle of the directory whose
-    /// objects it holds: in a copy of the whole directory handles mean nothing.
+    /// Opens or creates the database in `dir`, the metadata directory. `root` is the handle of the
+    /// replicated directory. It is stored to detect a copy of the whole directory, in which the
+    /// handles would be invalid.
     pub fn open(dir: impl AsFd, root: &Handle) -> io::Result<(Store, Meta)> {
         let dir = rustix::io::fcntl_dupfd_cloexec(dir, 0)?;
-        let (open, meta) = open_or_begin(&dir, root)?;
+        let (open, meta) = open_or_recreate(&dir, root)?;
         Ok((
             Store {
                 dir,
@@ -143,16 +148,16 @@ impl Store {
         ))
     }
 
-    /// After a failure nothing can be read or written until the database is opened again. What was not made
-    /// durable before is lost.
+    /// Reopens the database, which rejects all reads and writes after an I/O error. Changes that
+    /// were not durable are lost.
     pub fn reopen(&self) -> io::Result<Meta> {
         let mut open = self.open.write();
-        sound(|| {
+        catch_corruption(|| {
             *open = None;
             Ok(())
         })?;
-        let (again, meta) = open_or_begin(&self.dir, &self.root)?;
-        *open = Some(again);
+        let (reopened, meta) = open_or_recreate(&self.dir, &self.root)?;
+        *open = Some(reopened);
         Ok(meta)
     }
 
@@ -163,11 +168,13 @@ impl Store {
         let open = self.open.read();
         let open = open
             .as_ref()
-            .ok_or_else(|| io::Error::other("the table of objects is closed"))?;
-        sound(|| read(&open.database.begin_read().map_err(failed)?).map_err(failed))
+            .ok_or_else(|| io::Error::other("the object table is closed"))?;
+        catch_corruption(|| {
+            read(&open.database.begin_read().map_err(to_io_error)?).map_err(to_io_error)
+        })
     }
 
-    /// The object, if it is there and whole.
+    /// Returns the object's entry, or `None` if it is missing or corrupt.
     pub fn get(&self, id: ObjectId) -> io::Result<Option<Entry>> {
         self.read(|read| {
             Ok(read
@@ -177,7 +184,7 @@ impl Store {
         })
     }
 
-    /// The object that had this inode number last.
+    /// Returns the object that most recently had this inode number.
     pub fn by_inode(&self, inode: u64) -> io::Result<Option<ObjectId>> {
         self.read(|read| {
             Ok(read
@@ -187,13 +194,13 @@ impl Store {
         })
     }
 
-    /// Number of objects.
+    /// Returns the number of objects.
     pub fn len(&self) -> io::Result<u64> {
         self.read(|read| Ok(read.open_table(OBJECTS)?.len()?))
     }
 
-    /// The first object from `id` on.
-    pub fn first_from(&self, id: ObjectId) -> io::Result<Option<ObjectId>> {
+    /// Returns the lowest stored ID that is at least `id`.
+    pub fn first_id_from(&self, id: ObjectId) -> io::Result<Option<ObjectId>> {
         self.read(|read| {
             Ok(read
                 .open_table(OBJECTS)?
@@ -204,8 +211,8 @@ impl Store {
         })
     }
 
-    /// All objects of a range.
-    pub fn kinds(&self, range: RangeInclusive<u64>) -> io::Result<Vec<(ObjectId, Kind)>> {
+    /// Returns the ID and kind of every object in the range.
+    pub fn kinds_in(&self, range: RangeInclusive<u64>) -> io::Result<Vec<(ObjectId, Kind)>> {
         self.read(|read| {
             let mut found = Vec::new();
             for pair in read.open_table(OBJECTS)?.range(range)? {
@@ -217,45 +224,45 @@ impl Store {
         })
     }
 
-    fn change<T>(
+    fn write_transaction<T>(
         &self,
         durable: bool,
-        change: impl FnOnce(&WriteTransaction) -> Result<T, redb::Error>,
+        apply: impl FnOnce(&WriteTransaction) -> Result<T, redb::Error>,
     ) -> io::Result<T> {
-        // It may grow, and may be opened anew, in a thread that acts for a user.
+        // The file may grow or be reopened, and this thread may have a user's credentials.
         credentials::as_root();
         let open = self.open.read();
         let open = open
             .as_ref()
-            .ok_or_else(|| io::Error::other("the table of objects is closed"))?;
-        let outcome = sound(|| {
-            let mut write = open.database.begin_write().map_err(failed)?;
+            .ok_or_else(|| io::Error::other("the object table is closed"))?;
+        let outcome = catch_corruption(|| {
+            let mut write = open.database.begin_write().map_err(to_io_error)?;
             write
                 .set_durability(if durable {
                     Durability::Immediate
                 } else {
                     Durability::None
                 })
-                .map_err(failed)?;
-            // Opening after a crash must not walk through everything.
+                .map_err(to_io_error)?;
+            // Avoid a full scan of the database when it is opened after a crash.
             write.set_quick_repair(durable);
-            let outcome = change(&write).map_err(failed)?;
-            write.commit().map_err(failed)?;
+            let outcome = apply(&write).map_err(to_io_error)?;
+            write.commit().map_err(to_io_error)?;
             Ok(outcome)
         })?;
         if durable {
-            open.hold_room();
+            open.preallocate();
         }
         Ok(outcome)
     }
 
-    /// Writes a batch. Gives the objects that lost their inode number to one of the batch: they are gone, by a
-    /// removal that was never recorded.
+    /// Writes a batch. Returns the objects whose inode numbers were taken over by objects in the
+    /// batch. They were deleted, but the removal was never recorded.
     pub fn write(&self, batch: &Batch<'_>) -> io::Result<Vec<ObjectId>> {
-        self.change(batch.durable, |write| {
+        self.write_transaction(batch.durable, |write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
-            for id in batch.gone {
-                remove(&mut objects, &mut inodes, *id)?;
+            for id in batch.removed {
+                remove_object(&mut objects, &mut inodes, *id)?;
             }
             let mut replaced = Vec::new();
             for (id, entry) in batch.put {
@@ -263,17 +270,17 @@ impl Store {
                     .insert(id.0, &*encode(*id, entry))?
                     .and_then(|value| decode(*id, value.value()));
                 if let Some(before) = before.filter(|before| before.inode != entry.inode) {
-                    unlink(&mut inodes, before.inode, *id)?;
+                    unmap_inode(&mut inodes, before.inode, *id)?;
                 }
                 let other = inodes
                     .insert(entry.inode, id.0)?
                     .map(|other| ObjectId(other.value()));
                 if let Some(other) = other.filter(|other| other != id) {
-                    let same = |entry: Entry| entry.inode;
+                    let inode_of = |entry: Entry| entry.inode;
                     let inode = objects
                         .get(other.0)?
                         .and_then(|value| decode(other, value.value()))
-                        .map(same);
+                        .map(inode_of);
                     if inode == Some(entry.inode) {
                         objects.remove(other.0)?;
                         replaced.push(other);
@@ -285,29 +292,31 @@ impl Store {
         })
     }
 
-    /// Forgets all objects above `floor`; durable with the next durable batch.
-    pub fn forget_above(&self, floor: ObjectId) -> io::Result<()> {
+    /// Removes all objects above `floor`. This becomes durable with the next durable batch.
+    pub fn remove_above(&self, floor: ObjectId) -> io::Result<()> {
         let Some(first) = floor.0.checked_add(1) else {
             return Ok(());
         };
-        self.change(false, |write| {
+        self.write_transaction(false, |write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
-            let mut gone = Vec::new();
+            let mut removed = Vec::new();
             objects.retain_in(first.., |id, value| {
-                gone.extend(decode(ObjectId(id), value).map(|entry| (ObjectId(id), entry.inode)));
+                removed
+                    .extend(decode(ObjectId(id), value).map(|entry| (ObjectId(id), entry.inode)));
                 false
             })?;
-            gone.into_iter()
-                .try_for_each(|(id, inode)| unlink(&mut inodes, inode, id))
+            removed
+                .into_iter()
+                .try_for_each(|(id, inode)| unmap_inode(&mut inodes, inode, id))
         })
     }
 
-    /// Forgets all objects; durable with the next durable batch.
+    /// Removes all objects. This becomes durable with the next durable batch.
     pub fn clear(&self, meta: &Meta) -> io::Result<()> {
-        self.change(false, |write| {
+        self.write_transaction(false, |write| {
             write.delete_table(OBJECTS)?;
             write.delete_table(INODES)?;
-            prepare(write, meta)
+            create_tables(write, meta)
         })
     }
 }
@@ -315,7 +324,7 @@ impl Store {
 type ObjectRows<'a> = Table<'a, u64, &'static [u8]>;
 type Inodes<'a> = Table<'a, u64, u64>;
 
-fn remove(
+fn remove_object(
     objects: &mut ObjectRows<'_>,
     inodes: &mut Inodes<'_>,
     id: ObjectId,
@@ -324,76 +333,77 @@ fn remove(
         .remove(id.0)?
         .and_then(|value| decode(id, value.value()))
         .map(|entry| entry.inode);
-    inode.map_or(Ok(()), |inode| unlink(inodes, inode, id))
+    inode.map_or(Ok(()), |inode| unmap_inode(inodes, inode, id))
 }
 
-/// The inode number may already be a younger object's.
-fn unlink(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), redb::Error> {
+/// Removes the inode mapping, unless the inode number already belongs to a newer object.
+fn unmap_inode(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), redb::Error> {
     if inodes
         .get(inode)?
-        .is_some_and(|present| present.value() == id.0)
+        .is_some_and(|mapped| mapped.value() == id.0)
     {
         inodes.remove(inode)?;
     }
     Ok(())
 }
 
-/// The database panics over some of what it does not understand: that is damage, and nothing of ours is touched by it.
-fn sound<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+/// Runs `work` and converts a panic into an `InvalidData` error. redb panics on some kinds of
+/// corruption, and such a panic affects no state outside the database.
+fn catch_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     contain(work).unwrap_or_else(|| {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "it makes no sense",
+            "the database is corrupt",
         ))
     })
 }
 
-fn open_or_begin(dir: &OwnedFd, root: &Handle) -> io::Result<(Open, Meta)> {
+fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     // redb can panic on a damaged page in any call, including the first read and closing the file.
-    match sound(|| open_one(dir, root)) {
-        Err(why) if why.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!(%why, aside = ASIDE, "the table of objects cannot be read and is begun anew: the next sync compares everything");
-            renameat(dir, FILE, dir, ASIDE)?;
-            open_one(dir, root)
+    match catch_corruption(|| open_database(dir, root)) {
+        Err(err) if err.kind() == io::ErrorKind::InvalidData => {
+            tracing::warn!(%err, aside = DAMAGED_FILE, "the object table is unreadable and is being recreated; the next resync will compare all files");
+            renameat(dir, FILE, dir, DAMAGED_FILE)?;
+            open_database(dir, root)
         }
         other => other,
     }
 }
 
-fn open_one(dir: &OwnedFd, root: &Handle) -> io::Result<(Open, Meta)> {
+fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     credentials::as_root();
-    let new = match rustix::fs::statat(dir, FILE, rustix::fs::AtFlags::SYMLINK_NOFOLLOW) {
+    let is_new = match rustix::fs::statat(dir, FILE, rustix::fs::AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => stat.st_size == 0,
         Err(Errno::NOENT) => true,
-        Err(why) => return Err(why.into()),
+        Err(err) => return Err(err.into()),
     };
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = File::from(openat(dir, FILE, flags, Mode::RUSR | Mode::WUSR)?);
-    let own = file.try_clone()?;
+    let file_clone = file.try_clone()?;
     let mut builder = Database::builder();
     builder.set_cache_size(OBJECTS_CACHE);
     let database = builder
-        .create_with_backend(FileBackend::new(file).map_err(failed)?)
-        .map_err(failed)?;
-    if new {
-        let mut write = database.begin_write().map_err(failed)?;
+        .create_with_backend(FileBackend::new(file).map_err(to_io_error)?)
+        .map_err(to_io_error)?;
+    if is_new {
+        let mut write = database.begin_write().map_err(to_io_error)?;
         write.set_quick_repair(true);
-        prepare(&write, &Meta::default()).map_err(failed)?;
-        write_root(&write, root).map_err(failed)?;
-        write.commit().map_err(failed)?;
+        create_tables(&write, &Meta::default()).map_err(to_io_error)?;
+        write_root(&write, root).map_err(to_io_error)?;
+        write.commit().map_err(to_io_error)?;
         rustix::fs::fsync(dir)?;
     }
     let meta = read_meta(&database, root)?;
-    let open = Open {
+    let open = OpenDatabase {
         database,
-        file: own,
-        held: AtomicU64::new(0),
+        file: file_clone,
+        preallocated_at: AtomicU64::new(0),
     };
-    open.hold_room();
+    open.preallocate();
     Ok((open, meta))
 }
 
-fn prepare(write: &WriteTransaction, meta: &Meta) -> Result<(), redb::Error> {
+fn create_tables(write: &WriteTransaction, meta: &Meta) -> Result<(), redb::Error> {
     write.open_table(OBJECTS)?;
     write.open_table(INODES)?;
     write_meta(write, meta)
@@ -425,41 +435,44 @@ fn handle_bytes(handle: &Handle) -> Vec<u8> {
 }
 
 fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
-    let damaged = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-    // A table that should be there and is not is damage as well.
-    let missing = |why: redb::TableError| match why {
-        redb::TableError::TableDoesNotExist(name) => damaged(&format!("it has no {name}")),
-        why => failed(why),
+    let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
+    // A missing table also counts as corruption.
+    let missing = |err: redb::TableError| match err {
+        redb::TableError::TableDoesNotExist(name) => {
+            damaged(&format!("the table {name} is missing"))
+        }
+        err => to_io_error(err),
     };
-    let read = database.begin_read().map_err(failed)?;
+    let read = database.begin_read().map_err(to_io_error)?;
     read.open_table(OBJECTS).map_err(missing)?;
     read.open_table(INODES).map_err(missing)?;
     let table = read.open_table(META).map_err(missing)?;
     let get = |key: &str| {
         table
             .get(key)
-            .map_err(failed)?
+            .map_err(to_io_error)?
             .map(|value| value.value().to_vec())
-            .ok_or_else(|| damaged("a field is missing"))
+            .ok_or_else(|| damaged("a metadata field is missing"))
     };
     let number = |key: &str| {
         Ok(u64::from_le_bytes(
             get(key)?
                 .try_into()
-                .map_err(|_| damaged("a field is none"))?,
+                .map_err(|_| damaged("a metadata field is invalid"))?,
         )) as io::Result<u64>
     };
     if number("schema")? != SCHEMA {
-        return Err(damaged("it is of another version"));
+        return Err(damaged("the schema version is not supported"));
     }
     if get("root")? != handle_bytes(root) {
-        return Err(damaged("it is another directory's"));
+        return Err(damaged("the database belongs to another directory"));
     }
     let id = |key: &str| {
-        ObjectId::told(number(key)?).ok_or_else(|| damaged("it names ids that nobody gave"))
+        ObjectId::checked(number(key)?)
+            .ok_or_else(|| damaged("the database contains an object ID that is out of range"))
     };
-    let incarnation =
-        Uuid::from_slice(&get("incarnation")?).map_err(|_| damaged("a field is none"))?;
+    let incarnation = Uuid::from_slice(&get("incarnation")?)
+        .map_err(|_| damaged("a metadata field is invalid"))?;
     Ok(Meta {
         floor: id("floor")?,
         next: id("next")?.max(ObjectId::FIRST),
@@ -467,10 +480,12 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     })
 }
 
-/// Bytes of a value before the handle: digest, kind, parent, inode, type of the handle.
-const FIXED: usize = 4 + 1 + 8 + 8 + 4;
+/// The size in bytes of the fields that precede the handle: checksum, kind, parent, inode and
+/// handle type.
+const HEADER_LEN: usize = 4 + 1 + 8 + 8 + 4;
 
-/// The database does not see when the disk gives back something else: a wrong handle would be another file.
+/// Returns the checksum of a record. redb does not detect corrupted data on reads, and a wrong
+/// handle would refer to a different file.
 fn digest(id: ObjectId, rest: &[u8]) -> [u8; 4] {
     let mut hash = blake3::Hasher::new();
     hash.update(&id.0.to_le_bytes()).update(rest);
@@ -481,7 +496,7 @@ fn digest(id: ObjectId, rest: &[u8]) -> [u8; 4] {
 
 fn encode(id: ObjectId, entry: &Entry) -> Vec<u8> {
     let (kind, handle) = entry.handle.parts();
-    let mut value = Vec::with_capacity(FIXED + handle.len());
+    let mut value = Vec::with_capacity(HEADER_LEN + handle.len());
     value.extend([0; 4]);
     value.push(match entry.kind {
         Kind::File => 1,
@@ -498,11 +513,11 @@ fn encode(id: ObjectId, entry: &Entry) -> Vec<u8> {
     value
 }
 
-/// None for what is damaged: as if it were not there.
+/// Decodes a record. Returns `None` if it is corrupt, so that it is treated as missing.
 fn decode(id: ObjectId, value: &[u8]) -> Option<Entry> {
-    let (told, rest) = value.split_first_chunk::<4>()?;
-    if *told != digest(id, rest) {
-        tracing::warn!(%id, "an object's record is damaged");
+    let (stored_digest, rest) = value.split_first_chunk::<4>()?;
+    if *stored_digest != digest(id, rest) {
+        tracing::warn!(%id, "a record in the object table is corrupt");
         return None;
     }
     let (kind, rest) = rest.split_first()?;
@@ -517,7 +532,7 @@ fn decode(id: ObjectId, value: &[u8]) -> Option<Entry> {
         _ => return None,
     };
     let handle = Handle::from_parts(i32::from_le_bytes(*handle_type), handle)?;
-    Some(Entry::stored(
+    Some(Entry::from_stored(
         handle,
         u64::from_le_bytes(*inode),
         kind,

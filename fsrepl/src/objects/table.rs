@@ -1,16 +1,19 @@
-//! Id ↔ local file handle. In memory is what is in use, about a hundred bytes each; with a table on disk the rest
-//! is looked up there.
+//! The object table, which maps object IDs to local file handles and back.
 //!
-//! What must hold: what memory has and the disk has not is in [`Changes`], in front of the disk, until it is
-//! written; and it stays in memory as long. Order of locks: inodes, changes, entries.
+//! Entries that are in use are cached in memory, at about 100 bytes each. If the table has an
+//! on-disk store, the others are loaded from it on demand.
+//!
+//! Invariant: every difference between memory and disk is recorded in [`PendingChanges`], which
+//! takes precedence over the disk, and the entry stays in memory until it is written. The lock
+//! order is `inodes`, `changes`, `entries`.
 
 mod disk;
 
-use super::entry::{Changes, EntryChange, SessionBits};
+use super::entry::{EntryChange, EvictedEpochs, PendingChanges};
 use super::store::{Meta, Store};
 use super::{Entry, Kind};
 use crate::id::ObjectId;
-use crate::limits::{OBJECT_IDS, OBJECTS_IN_MEMORY, OBJECTS_RANGE};
+use crate::limits::{MAX_OBJECT_ID, OBJECTS_IN_MEMORY, OBJECTS_RANGE};
 use crate::sys::{Handle, Sys};
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
@@ -25,72 +28,73 @@ const SHARDS: usize = 64;
 
 type Shard = RwLock<FxHashMap<u64, Entry>>;
 
-/// The table. Inode numbers are unique among objects that have a name; an orphan has lost its own.
+/// The object table. Inode numbers are unique among the objects that have a name. An orphan no
+/// longer owns its inode number.
 pub struct Table {
     entries: Box<[Shard]>,
     inodes: Box<[Mutex<FxHashMap<u64, u64>>]>,
-    /// Counts changes, by shard: what was read from disk before one does not count.
+    /// A change counter for each shard. A read from disk that overlaps a change is discarded.
     versions: Box<[AtomicU64]>,
-    changes: Mutex<Changes>,
-    /// How many of them wait.
-    waiting: AtomicUsize,
-    told: Mutex<SessionBits>,
+    changes: Mutex<PendingChanges>,
+    /// The number of pending changes.
+    pending_count: AtomicUsize,
+    evicted_epochs: Mutex<EvictedEpochs>,
     store: Option<Store>,
-    /// One writes to the disk at a time.
-    writer: Mutex<()>,
+    /// Serialises writes to the store.
+    write_lock: Mutex<()>,
     next: AtomicU64,
     floor: AtomicU64,
     incarnation: Mutex<Uuid>,
     device: u64,
-    locals: AtomicU32,
-    /// Entries in memory, and how many are worth a look for some that may go.
+    has_local: AtomicU32,
+    /// The number of entries in memory. Eviction is attempted when it exceeds `evict_threshold`.
     count: AtomicUsize,
-    room: AtomicUsize,
-    /// How often entries left memory.
-    trims: AtomicU64,
-    /// How often a descriptor was closed to be opened anew.
-    closings: AtomicU32,
-    /// Objects on disk.
-    stored: AtomicI64,
-    failures: AtomicU64,
+    evict_threshold: AtomicUsize,
+    /// The number of eviction passes over a shard.
+    evictions: AtomicU64,
+    /// The number of times that a descriptor was closed in order to be reopened.
+    close_count: AtomicU32,
+    /// The number of objects on disk.
+    stored_count: AtomicI64,
+    read_failures: AtomicU64,
 }
 
 impl Table {
-    /// A table that lives in memory only.
+    /// Creates a table without an on-disk store.
     pub(super) fn new(device: u64) -> Table {
-        Table::made(device, None, Meta::default())
+        Table::from_parts(device, None, Meta::default())
     }
 
-    /// What `store` holds is known from the start.
-    pub(super) fn over(device: u64, store: Store, meta: Meta) -> io::Result<Table> {
-        let stored = store.len()? as i64;
-        let table = Table::made(device, Some(store), meta);
-        table.stored.store(stored, Relaxed);
-        table.reserve(ObjectId(meta.floor.0 + 1));
+    /// Creates a table that is backed by `store` and contains its objects.
+    pub(super) fn with_store(device: u64, store: Store, meta: Meta) -> io::Result<Table> {
+        let stored_count = store.len()? as i64;
+        let table = Table::from_parts(device, Some(store), meta);
+        table.stored_count.store(stored_count, Relaxed);
+        table.reserve_ids_below(ObjectId(meta.floor.0 + 1));
         Ok(table)
     }
 
-    fn made(device: u64, store: Option<Store>, meta: Meta) -> Table {
+    fn from_parts(device: u64, store: Option<Store>, meta: Meta) -> Table {
         Table {
             entries: (0..SHARDS).map(|_| RwLock::default()).collect(),
             inodes: (0..SHARDS).map(|_| Mutex::default()).collect(),
             versions: (0..SHARDS).map(|_| AtomicU64::new(0)).collect(),
             changes: Mutex::default(),
-            waiting: AtomicUsize::new(0),
-            told: Mutex::default(),
+            pending_count: AtomicUsize::new(0),
+            evicted_epochs: Mutex::default(),
             store,
-            writer: Mutex::default(),
+            write_lock: Mutex::default(),
             next: AtomicU64::new(meta.next.0),
             floor: AtomicU64::new(meta.floor.0),
             incarnation: Mutex::new(meta.incarnation),
             device,
-            locals: AtomicU32::new(0),
+            has_local: AtomicU32::new(0),
             count: AtomicUsize::new(0),
-            room: AtomicUsize::new(OBJECTS_IN_MEMORY),
-            trims: AtomicU64::new(0),
-            closings: AtomicU32::new(0),
-            stored: AtomicI64::new(0),
-            failures: AtomicU64::new(0),
+            evict_threshold: AtomicUsize::new(OBJECTS_IN_MEMORY),
+            evictions: AtomicU64::new(0),
+            close_count: AtomicU32::new(0),
+            stored_count: AtomicI64::new(0),
+            read_failures: AtomicU64::new(0),
         }
     }
 
@@ -106,126 +110,147 @@ impl Table {
         &self.versions[id.0 as usize % SHARDS]
     }
 
-    /// The device of the file system beneath.
+    /// Returns the device number of the backing file system.
     pub fn device(&self) -> u64 {
         self.device
     }
 
-    /// The id that will be given next; ids at and above it are not born yet, and what has one below is in the table.
-    pub fn birth_floor(&self) -> ObjectId {
-        let _nobody_is_entering = self.changes.lock();
+    /// Returns the next ID to be assigned. No object has this or a higher ID, and every object with
+    /// a lower ID is in the table.
+    pub fn next_id(&self) -> ObjectId {
+        let _insert_guard = self.changes.lock();
         ObjectId(self.next.load(Relaxed))
     }
 
-    /// Ids below `floor` were given by an earlier life of this replica.
-    pub fn reserve(&self, floor: ObjectId) {
+    /// Ensures that no ID below `floor` is assigned, because an earlier run of this replica may
+    /// have used them.
+    pub fn reserve_ids_below(&self, floor: ObjectId) {
         self.next.fetch_max(floor.0, Relaxed);
     }
 
-    /// Objects up to this one are in both nodes' tables and on both disks, as of the last [`Table::commit`].
+    /// Returns the ID high-water mark as of the last [`Table::commit`]. Objects up to this ID are
+    /// in the tables and on the disks of both nodes.
     pub fn floor(&self) -> ObjectId {
         ObjectId(self.floor.load(SeqCst))
     }
 
-    /// The run of a primary that this table followed last; nil for none.
+    /// Returns the incarnation (run) of the primary that this table was last replicated from, or
+    /// nil if none.
     pub fn incarnation(&self) -> Uuid {
         *self.incarnation.lock()
     }
 
-    /// This table follows another run of a primary. Durable with the next [`Table::commit`].
+    /// Records the incarnation of the primary. This becomes durable with the next
+    /// [`Table::commit`].
     pub fn set_incarnation(&self, incarnation: Uuid) {
         *self.incarnation.lock() = incarnation;
     }
 
-    /// Runs `use_it` on the entry in memory, which is fetched from disk if it must.
-    fn with<T>(&self, id: ObjectId, mut use_it: impl FnMut(&Shard) -> Option<T>) -> Option<T> {
+    /// Runs `access` on the shard of `id`. If it returns `None`, loads the entry from disk and
+    /// retries.
+    fn with_loaded_shard<T>(
+        &self,
+        id: ObjectId,
+        mut access: impl FnMut(&Shard) -> Option<T>,
+    ) -> Option<T> {
         loop {
-            if let Some(outcome) = use_it(self.entries(id)) {
+            if let Some(outcome) = access(self.entries(id)) {
                 return Some(outcome);
             }
             if !self.load(id) {
                 return None;
             }
-            self.make_room_if_short();
+            self.enforce_memory_limit();
         }
     }
 
-    /// The entry of `id`.
+    /// Returns a copy of the entry of `id`, or `None` if the object is unknown.
     pub fn get(&self, id: ObjectId) -> Option<Entry> {
-        self.with(id, |shard| shard.read().get(&id.0).cloned())
+        self.with_loaded_shard(id, |shard| shard.read().get(&id.0).cloned())
     }
 
-    /// Looks at the entry of `id` without copying it.
-    pub fn look<T>(&self, id: ObjectId, look: impl FnOnce(&Entry) -> T) -> Option<T> {
-        let mut look = Some(look);
-        self.with(id, |shard| {
+    /// Calls `inspect` on the entry of `id` without copying it. Returns `None` if the object is
+    /// unknown.
+    pub fn with_entry<T>(&self, id: ObjectId, inspect: impl FnOnce(&Entry) -> T) -> Option<T> {
+        let mut inspect = Some(inspect);
+        self.with_loaded_shard(id, |shard| {
             let shard = shard.read();
             let entry = shard.get(&id.0)?;
-            look.take().map(|look| look(entry))
+            inspect.take().map(|inspect| inspect(entry))
         })
     }
 
-    /// Changes the entry of `id`.
-    pub fn change(&self, id: ObjectId, change: impl FnOnce(&mut Entry)) {
-        let mut change = Some(change);
-        let touched = self.with(id, |shard| {
+    /// Modifies the entry of `id`, if it exists, and queues a write if its stored form has changed.
+    pub fn update(&self, id: ObjectId, update: impl FnOnce(&mut Entry)) {
+        let mut update = Some(update);
+        let touched = self.with_loaded_shard(id, |shard| {
             let mut shard = shard.write();
             let entry = shard.get_mut(&id.0)?;
-            let before = (entry.parent, entry.lasts());
-            change.take()?(entry);
-            Some((before != (entry.parent, entry.lasts()), entry.lasts()))
+            let before = (entry.parent, entry.is_persistent());
+            update.take()?(entry);
+            Some((
+                before != (entry.parent, entry.is_persistent()),
+                entry.is_persistent(),
+            ))
         });
         match touched {
-            Some((true, true)) => self.note(id, EntryChange::Put),
-            Some((true, false)) => self.note(id, EntryChange::Gone),
+            Some((true, true)) => self.record_change(id, EntryChange::Put),
+            Some((true, false)) => self.record_change(id, EntryChange::Removed),
             _ => {}
         }
     }
 
-    fn note(&self, id: ObjectId, change: EntryChange) {
-        self.note_in(&mut self.changes.lock(), id, change);
+    fn record_change(&self, id: ObjectId, change: EntryChange) {
+        self.record_change_locked(&mut self.changes.lock(), id, change);
     }
 
-    fn note_in(&self, changes: &mut Changes, id: ObjectId, change: EntryChange) {
+    fn record_change_locked(
+        &self,
+        changes: &mut PendingChanges,
+        id: ObjectId,
+        change: EntryChange,
+    ) {
         self.version(id).fetch_add(1, SeqCst);
         if self.store.is_some() && id != ObjectId::ROOT {
-            changes.note(id, change);
-            self.waiting.store(changes.waiting(), Relaxed);
+            changes.record(id, change);
+            self.pending_count.store(changes.pending_count(), Relaxed);
         }
     }
 
-    /// How often the disk could not be read: an object that is there may have passed for one that is gone.
-    pub fn failures(&self) -> u64 {
-        self.failures.load(SeqCst)
+    /// Returns the number of failed reads from disk. After a failure, an existing object may have
+    /// been treated as missing.
+    pub fn read_failures(&self) -> u64 {
+        self.read_failures.load(SeqCst)
     }
 
-    /// Reads from disk; after a failure once more, when whoever met it has opened the database again.
-    fn read<T: Default>(&self, read: impl Fn(&Store) -> io::Result<T>) -> T {
+    /// Reads from the store. After an error, waits for the writer to reopen the database and
+    /// retries once. Returns the default value if that fails too.
+    fn read_store<T: Default>(&self, read: impl Fn(&Store) -> io::Result<T>) -> T {
         let Some(store) = &self.store else {
             return T::default();
         };
         read(store).unwrap_or_else(|_| {
-            let _nobody_writes = self.writer.lock();
-            read(store).unwrap_or_else(|why| {
-                tracing::error!(%why, "the table of objects cannot be read: what it holds is taken for new");
-                self.failures.fetch_add(1, SeqCst);
+            let _write_guard = self.write_lock.lock();
+            read(store).unwrap_or_else(|err| {
+                tracing::error!(%err, "failed to read the object table; the affected objects are treated as new");
+                self.read_failures.fetch_add(1, SeqCst);
                 T::default()
             })
         })
     }
 
-    /// Fetches an entry from disk. False if it is not there either.
+    /// Loads an entry from disk into memory. Returns false if the object is unknown.
     fn load(&self, id: ObjectId) -> bool {
         if self.store.is_none() {
             return false;
         }
         loop {
             let version = self.version(id).load(SeqCst);
-            if self.changes.lock().gone(id) {
+            if self.changes.lock().is_removed(id) {
                 return self.entries(id).read().contains_key(&id.0);
             }
-            let found = self.read(|store| store.get(id));
-            let _still = self.changes.lock();
+            let found = self.read_store(|store| store.get(id));
+            let _changes_guard = self.changes.lock();
             if self.version(id).load(SeqCst) != version {
                 continue;
             }
@@ -233,8 +258,8 @@ impl Table {
             if let Some(mut entry) = found
                 && !shard.contains_key(&id.0)
             {
-                entry.closed = self.closings.load(Relaxed);
-                (entry.names_epoch, entry.content_epoch) = self.told.lock().take(id);
+                entry.close_count = self.close_count.load(Relaxed);
+                (entry.names_epoch, entry.content_epoch) = self.evicted_epochs.lock().take(id);
                 shard.insert(id.0, entry);
                 self.count.fetch_add(1, Relaxed);
             }
@@ -242,40 +267,43 @@ impl Table {
         }
     }
 
-    /// Id of the named object with this inode number. From disk it is only what had the number last: see
-    /// [`super::Objects::identify`].
+    /// Returns the ID of the named object with this inode number. An entry loaded from disk may be
+    /// stale, because the number may have been reused. See [`super::Objects::identify`].
     pub fn by_inode(&self, inode: u64) -> Option<ObjectId> {
         let mut inodes = self.inodes(inode).lock();
         if let Some(id) = inodes.get(&inode) {
             return Some(ObjectId(*id));
         }
-        let id = self.read(|store| store.by_inode(inode))?;
+        let id = self.read_store(|store| store.by_inode(inode))?;
         if !self.load(id)
             || self
                 .entries(id)
                 .read()
                 .get(&id.0)
-                .is_none_or(|entry| entry.inode != inode || entry.nameless)
+                .is_none_or(|entry| entry.inode != inode || entry.unlinked)
         {
             return None;
         }
         inodes.insert(inode, id.0);
         drop(inodes);
-        self.make_room_if_short();
+        self.enforce_memory_limit();
         Some(id)
     }
 
-    /// Puts the entry into memory, as a change. The caller has made the inode number its own. Without a given id it gets
-    /// one that was never given: an error when there is none left.
-    fn enter(&self, id: Option<ObjectId>, mut entry: Entry) -> Sys<(ObjectId, Option<u64>)> {
+    /// Inserts the entry into memory and records the change. The caller holds the lock for its
+    /// inode number.
+    ///
+    /// If `id` is `None`, a fresh ID is assigned, or `EOVERFLOW` is returned if there is none left.
+    /// Returns the ID and the inode number of the entry that was replaced.
+    fn insert_entry(&self, id: Option<ObjectId>, mut entry: Entry) -> Sys<(ObjectId, Option<u64>)> {
         let mut changes = self.changes.lock();
         let next = self.next.load(Relaxed);
         let id = match id {
             Some(id) => id,
-            None if next >= OBJECT_IDS => {
+            None if next >= MAX_OBJECT_ID => {
                 tracing::error!(
                     next,
-                    "no ids are left for new objects: the table of objects is damaged"
+                    "object IDs are exhausted; the object table is corrupt"
                 );
                 return Err(Errno::OVERFLOW);
             }
@@ -283,10 +311,10 @@ impl Table {
         };
         self.next.fetch_max(id.0 + 1, Relaxed);
         if entry.local {
-            self.locals.store(1, Relaxed);
+            self.has_local.store(1, Relaxed);
         }
-        if entry.lasts() {
-            self.note_in(
+        if entry.is_persistent() {
+            self.record_change_locked(
                 &mut changes,
                 id,
                 if id.0 >= next {
@@ -296,7 +324,7 @@ impl Table {
                 },
             );
         }
-        entry.closed = self.closings.load(Relaxed);
+        entry.close_count = self.close_count.load(Relaxed);
         let before = self
             .entries(id)
             .write()
@@ -308,58 +336,60 @@ impl Table {
         Ok((id, before))
     }
 
-    /// Enters an object under a given id. What had the id before is gone.
+    /// Inserts an object under the given ID, replacing any object that had it.
     pub fn insert(&self, id: ObjectId, entry: Entry) {
         let inode = entry.inode;
         let before = {
             let mut inodes = self.inodes(inode).lock();
             inodes.insert(inode, id.0);
-            self.enter(Some(id), entry)
+            self.insert_entry(Some(id), entry)
                 .ok()
                 .and_then(|(_, before)| before)
         };
         if let Some(before) = before.filter(|before| *before != inode) {
             self.forget_inode(before, id);
         }
-        self.make_room_if_short();
+        self.enforce_memory_limit();
     }
 
-    /// Enters an object that was just made, under an id never given before.
+    /// Inserts a newly created object under a fresh ID.
     pub fn add(&self, entry: Entry) -> Sys<ObjectId> {
         let mut inodes = self.inodes(entry.inode).lock();
         let inode = entry.inode;
-        let (id, _) = self.enter(None, entry)?;
+        let (id, _) = self.insert_entry(None, entry)?;
         inodes.insert(inode, id.0);
         drop(inodes);
-        self.make_room_if_short();
+        self.enforce_memory_limit();
         Ok(id)
     }
 
-    /// How often entries have left memory, for [`Table::learn`].
-    pub(super) fn trims(&self) -> u64 {
-        self.trims.load(SeqCst)
+    /// Returns the number of eviction passes, for [`Table::add_discovered`].
+    pub(super) fn evictions(&self) -> u64 {
+        self.evictions.load(SeqCst)
     }
 
-    /// Enters an object that was found on disk. None if it may be known meanwhile, by another thread: `trims` is from
-    /// before the caller asked.
-    pub(super) fn learn(&self, entry: Entry, trims: u64) -> Sys<Option<ObjectId>> {
+    /// Inserts an object that was found on the backing file system. Returns `None` if another
+    /// thread may have inserted it in the meantime. `evictions` is the eviction count from before
+    /// the caller's lookup.
+    pub(super) fn add_discovered(&self, entry: Entry, evictions: u64) -> Sys<Option<ObjectId>> {
         let mut inodes = self.inodes(entry.inode).lock();
-        if inodes.contains_key(&entry.inode) || self.trims() != trims {
+        if inodes.contains_key(&entry.inode) || self.evictions() != evictions {
             return Ok(None);
         }
         let inode = entry.inode;
-        let (id, _) = self.enter(None, entry)?;
+        let (id, _) = self.insert_entry(None, entry)?;
         inodes.insert(inode, id.0);
         drop(inodes);
-        self.make_room_if_short();
+        self.enforce_memory_limit();
         Ok(Some(id))
     }
 
-    /// Whether what has the object's inode number now has this handle; `parent` holds it. False if the object is
-    /// gone and something else got its number.
-    pub(super) fn verify(&self, id: ObjectId, handle: &Handle, parent: ObjectId) -> bool {
+    /// Checks that `handle`, found in `parent` under the object's inode number, is the object's
+    /// handle, and updates the entry if so. Returns false if the object was deleted and its inode
+    /// number reused.
+    pub(super) fn verify_handle(&self, id: ObjectId, handle: &Handle, parent: ObjectId) -> bool {
         let mut same = false;
-        self.change(id, |entry| {
+        self.update(id, |entry| {
             same = entry.handle == *handle;
             if same {
                 (entry.verified, entry.parent) = (true, parent);
@@ -375,10 +405,10 @@ impl Table {
         }
     }
 
-    /// The object has lost its last name: its inode number no longer belongs to it (it may already belong to a newer
-    /// object), and it will not outlive this run.
+    /// Records that the object has lost its last name. Its inode number no longer resolves to it
+    /// and may already belong to a newer object. The entry does not survive a restart.
     pub fn unlink_inode(&self, inode: u64, id: ObjectId) {
-        self.change(id, |entry| entry.nameless = true);
+        self.update(id, |entry| entry.unlinked = true);
         self.forget_inode(inode, id);
     }
 
@@ -387,66 +417,67 @@ impl Table {
         self.inodes(inode).lock().insert(inode, id.0);
     }
 
-    /// The object is gone for good.
+    /// Removes the object permanently.
     pub fn remove(&self, id: ObjectId) {
-        let gone = {
+        let removed = {
             let mut changes = self.changes.lock();
-            let gone = self.entries(id).write().remove(&id.0);
-            if gone.as_ref().is_none_or(Entry::lasts) {
-                self.note_in(&mut changes, id, EntryChange::Gone);
+            let removed = self.entries(id).write().remove(&id.0);
+            if removed.as_ref().is_none_or(Entry::is_persistent) {
+                self.record_change_locked(&mut changes, id, EntryChange::Removed);
             }
-            gone
+            removed
         };
-        if let Some(entry) = gone {
+        if let Some(entry) = removed {
             self.count.fetch_sub(1, Relaxed);
             self.forget_inode(entry.inode, id);
         }
-        self.make_room_if_short();
+        self.enforce_memory_limit();
     }
 
-    /// Number of objects; about, while they come and go.
+    /// Returns the number of objects. It is approximate during concurrent changes.
     pub fn len(&self) -> usize {
         if self.store.is_none() {
             return self.count.load(Relaxed);
         }
-        (1 + self.stored.load(Relaxed) + self.changes.lock().growth()).max(1) as usize
+        (1 + self.stored_count.load(Relaxed) + self.changes.lock().net_growth()).max(1) as usize
     }
 
-    /// Never true: the root is always there.
+    /// Always returns false, because the root is always present.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Marks an object as excluded from replication.
     pub fn set_local(&self, id: ObjectId) {
-        self.locals.store(1, Relaxed);
-        self.change(id, |entry| entry.local = true);
+        self.has_local.store(1, Relaxed);
+        self.update(id, |entry| entry.local = true);
     }
 
-    /// The same if `still` says so while nobody else changes the object.
-    pub fn set_local_if(&self, id: ObjectId, still: impl FnOnce() -> bool) {
-        self.locals.store(1, Relaxed);
-        self.change(id, |entry| entry.local |= still());
+    /// Marks an object as excluded if `condition`, which runs under the entry's lock, returns true.
+    pub fn set_local_if(&self, id: ObjectId, condition: impl FnOnce() -> bool) {
+        self.has_local.store(1, Relaxed);
+        self.update(id, |entry| entry.local |= condition());
     }
 
-    /// The object in memory with this inode number.
-    pub fn met(&self, inode: u64) -> Option<ObjectId> {
+    /// Returns the object with this inode number if it is in memory. Does not read from disk.
+    pub fn cached_by_inode(&self, inode: u64) -> Option<ObjectId> {
         self.inodes(inode)
             .lock()
             .get(&inode)
             .map(|id| ObjectId(*id))
     }
 
-    /// Whether the object is excluded; free where nothing is excluded.
+    /// Returns true if the object is excluded. Needs no lookup if no object has been excluded.
     pub fn is_local(&self, id: ObjectId) -> bool {
-        self.locals.load(Relaxed) != 0 && self.look(id, |entry| entry.local).unwrap_or(false)
+        self.has_local.load(Relaxed) != 0
+            && self.with_entry(id, |entry| entry.local).unwrap_or(false)
     }
 
     /// Records that the kernel may cache pages of this file. Call it before the reply to a read or
     /// a write.
     pub fn mark_cached(&self, id: ObjectId) {
-        if self.look(id, |entry| entry.has_cached_pages) == Some(false) {
-            self.change(id, |entry| entry.has_cached_pages = true);
+        if self.with_entry(id, |entry| entry.has_cached_pages) == Some(false) {
+            self.update(id, |entry| entry.has_cached_pages = true);
         }
     }
 
@@ -462,17 +493,18 @@ impl Table {
         files
     }
 
-    /// The object's descriptor is being closed because it must be opened anew.
-    pub(super) fn close(&self, id: ObjectId) {
+    /// Records that the object's descriptor is being closed and must be reopened.
+    pub(super) fn record_close(&self, id: ObjectId) {
         let mut shard = self.entries(id).write();
-        let closings = self.closings.fetch_add(1, Relaxed).wrapping_add(1);
+        let close_count = self.close_count.fetch_add(1, Relaxed).wrapping_add(1);
         if let Some(entry) = shard.get_mut(&id.0) {
-            entry.closed = closings;
+            entry.close_count = close_count;
         }
     }
 
-    /// The first id from `id` on that is known, or was: every start of a primary leaves a gap.
-    pub fn first_from(&self, id: ObjectId) -> Option<ObjectId> {
+    /// Returns the lowest ID that is at least `id` and belongs to a current or removed object. Use
+    /// it to skip the gap that every start of a primary leaves between IDs.
+    pub fn first_id_from(&self, id: ObjectId) -> Option<ObjectId> {
         let first = |shard: &Shard| {
             shard
                 .read()
@@ -481,27 +513,28 @@ impl Table {
                 .filter(|known| *known >= id.0)
                 .min()
         };
-        // Memory first: what leaves it meanwhile is on disk.
-        let here = self.entries.iter().filter_map(first).min().map(ObjectId);
-        here.into_iter()
-            .chain(self.read(|store| store.first_from(id)))
+        // Check memory first, because an entry that is evicted in the meantime is on disk.
+        let in_memory = self.entries.iter().filter_map(first).min().map(ObjectId);
+        in_memory
+            .into_iter()
+            .chain(self.read_store(|store| store.first_id_from(id)))
             .min()
     }
 
-    /// All objects known with ids from `first` to `last`, in order. Some may be gone: what was removed is left out,
-    /// what a crash made disappear is not.
-    pub fn known_in(&self, first: ObjectId, last: ObjectId) -> Vec<(ObjectId, Kind)> {
+    /// Returns all objects with IDs in `first..=last`, sorted by ID. Removed objects are omitted,
+    /// but objects that were lost in a crash may be included.
+    pub fn objects_in_range(&self, first: ObjectId, last: ObjectId) -> Vec<(ObjectId, Kind)> {
         let mut known = BTreeMap::new();
         let mut dropped = Vec::new();
-        let mut see = |id: u64, entry: &Entry| match entry.lasts() {
+        let mut visit = |id: u64, entry: &Entry| match entry.is_persistent() {
             true => drop(known.insert(id, entry.kind)),
             false => dropped.push(id),
         };
-        // Memory first: what leaves it meanwhile is on disk.
+        // Check memory first, because an entry that is evicted in the meantime is on disk.
         if last.0.saturating_sub(first.0) < OBJECTS_RANGE {
             for id in first.0..=last.0 {
                 if let Some(entry) = self.entries(ObjectId(id)).read().get(&id) {
-                    see(id, entry);
+                    visit(id, entry);
                 }
             }
         } else {
@@ -510,13 +543,14 @@ impl Table {
                     .read()
                     .iter()
                     .filter(|(id, _)| (first.0..=last.0).contains(id))
-                    .for_each(|(id, entry)| see(*id, entry));
+                    .for_each(|(id, entry)| visit(*id, entry));
             }
         }
-        // What is gone may still be on the disk that is read, and written away by the time it is looked for below.
-        let gone = self.changes.lock().all_gone();
-        for (id, kind) in self.read(|store| store.kinds(first.0..=last.0)) {
-            if !gone.contains(&id.0) {
+        // Collect the removals before reading. A removed object may still be in the data that is
+        // read, while its pending removal is committed before the check below.
+        let removed = self.changes.lock().removed_ids();
+        for (id, kind) in self.read_store(|store| store.kinds_in(first.0..=last.0)) {
+            if !removed.contains(&id.0) {
                 known.entry(id.0).or_insert(kind);
             }
         }
@@ -527,7 +561,7 @@ impl Table {
         known
             .into_iter()
             .map(|(id, kind)| (ObjectId(id), kind))
-            .filter(|(id, _)| !changes.gone(*id))
+            .filter(|(id, _)| !changes.is_removed(*id))
             .collect()
     }
 }

@@ -1,9 +1,10 @@
-//! Modification times decided in memory and not yet written to the file: a hot file costs one
-//! utimensat(2) each [`crate::limits::LAZY_TIMES`], not one each write.
+//! Lazy modification times, which are assigned in memory and written to the file later. A
+//! frequently written file costs one utimensat(2) per [`crate::limits::LAZY_MTIME_DELAY`] instead
+//! of one per write.
 
 use super::Objects;
-use crate::id::{ObjectId, Stamp};
-use crate::limits::{IDLE_TIMES, LAZY_TIMES};
+use crate::id::{ObjectId, Timestamp};
+use crate::limits::{IDLE_MTIME_DELAY, LAZY_MTIME_DELAY};
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 use rustix::fs::Stat;
@@ -12,14 +13,14 @@ use std::time::{Duration, Instant};
 
 const SHARDS: usize = 64;
 
-struct Pending {
-    stamp: Stamp,
+struct PendingMtime {
+    stamp: Timestamp,
     since_ms: u64,
 }
 
-/// The times, by object.
+/// The pending modification times, by object.
 pub struct Times {
-    shards: Box<[Mutex<FxHashMap<u64, Pending>>]>,
+    shards: Box<[Mutex<FxHashMap<u64, PendingMtime>>]>,
     count: AtomicUsize,
     start: Instant,
     writing: Mutex<()>,
@@ -37,27 +38,28 @@ impl Default for Times {
     }
 }
 
-/// The time as the kernel stamps files: one tick of resolution, so that stamps of ours and of the kernel
-/// beneath never run backwards against each other.
-pub fn now() -> Stamp {
+/// Returns the current time from the coarse clock that the kernel uses for file timestamps. With
+/// the same one-tick resolution, these timestamps and those of the backing file system never run
+/// backwards relative to each other.
+pub fn now() -> Timestamp {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
-    Stamp {
+    Timestamp {
         sec: now.tv_sec,
         nsec: now.tv_nsec as u32,
     }
 }
 
 impl Times {
-    fn shard(&self, id: ObjectId) -> &Mutex<FxHashMap<u64, Pending>> {
+    fn shard(&self, id: ObjectId) -> &Mutex<FxHashMap<u64, PendingMtime>> {
         &self.shards[id.0 as usize % SHARDS]
     }
 
-    fn clock(&self) -> u64 {
+    fn elapsed_ms(&self) -> u64 {
         self.start.elapsed().as_millis() as u64
     }
 
-    /// Decides the modification time of `id`. The caller holds the object's lock.
-    pub fn set(&self, id: ObjectId, stamp: Stamp) {
+    /// Sets the pending modification time of `id`. The caller holds the object's lock.
+    pub fn set(&self, id: ObjectId, stamp: Timestamp) {
         let mut shard = self.shard(id).lock();
         if let Some(pending) = shard.get_mut(&id.0) {
             pending.stamp = stamp;
@@ -65,43 +67,50 @@ impl Times {
         }
         shard.insert(
             id.0,
-            Pending {
+            PendingMtime {
                 stamp,
-                since_ms: self.clock(),
+                since_ms: self.elapsed_ms(),
             },
         );
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Decides the modification time of a write that was just made, and never an earlier one than before.
-    /// The first one since the last was written is the kernel's own (`kernel` asks for it): kernels since
-    /// 6.13 give some stamps finer than a tick. The caller holds the object's lock.
-    pub fn advance(&self, id: ObjectId, kernel: impl FnOnce() -> Option<Stamp>) -> Stamp {
+    /// Returns the modification time for a write that has just been applied, and records it as
+    /// pending. It is never earlier than the previous one. The caller holds the object's lock.
+    ///
+    /// If no time is pending, the kernel's timestamp from `kernel_mtime` is used, because Linux
+    /// 6.13 and later can assign timestamps that are finer than a tick.
+    pub fn advance(
+        &self,
+        id: ObjectId,
+        kernel_mtime: impl FnOnce() -> Option<Timestamp>,
+    ) -> Timestamp {
         let mut shard = self.shard(id).lock();
         if let Some(pending) = shard.get_mut(&id.0) {
             pending.stamp = pending.stamp.max(now());
             return pending.stamp;
         }
-        let stamp = kernel().unwrap_or_else(now);
+        let stamp = kernel_mtime().unwrap_or_else(now);
         shard.insert(
             id.0,
-            Pending {
+            PendingMtime {
                 stamp,
-                since_ms: self.clock(),
+                since_ms: self.elapsed_ms(),
             },
         );
         self.count.fetch_add(1, Ordering::Relaxed);
         stamp
     }
 
-    /// Keeps housekeeping from writing times: one that it has taken and not yet written is neither here nor on the disk. Before
-    /// any object's lock.
-    pub fn still(&self) -> MutexGuard<'_, ()> {
+    /// Prevents housekeeping from writing times until the guard is dropped. A time that it has
+    /// taken but not yet written is neither in memory nor on disk. Take this lock before any object
+    /// lock.
+    pub fn pause_writeback(&self) -> MutexGuard<'_, ()> {
         self.writing.lock()
     }
 
-    /// Takes the decided time away: to write it, or because a newer one is on disk.
-    pub fn take(&self, id: ObjectId) -> Option<Stamp> {
+    /// Removes and returns the pending time, either to write it or because a newer one is on disk.
+    pub fn take(&self, id: ObjectId) -> Option<Timestamp> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
         }
@@ -110,7 +119,7 @@ impl Times {
         Some(taken.stamp)
     }
 
-    /// Shows the decided time in attributes read from disk.
+    /// Applies the pending time, if any, to attributes that were read from disk.
     pub fn overlay(&self, id: ObjectId, stat: &mut Stat) {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
@@ -125,9 +134,9 @@ impl Times {
         }
     }
 
-    /// Objects whose time has waited for at least `age_ms` milliseconds.
+    /// Returns the objects whose time has been pending for at least `age_ms` milliseconds.
     pub fn older_than(&self, age_ms: u64) -> Vec<ObjectId> {
-        let now = self.clock();
+        let now = self.elapsed_ms();
         let mut old = Vec::new();
         for shard in &self.shards {
             old.extend(
@@ -142,26 +151,27 @@ impl Times {
     }
 }
 
-/// Housekeeping of a replica's objects.
-pub struct Lazy {
+/// Periodic housekeeping for the objects of a replica.
+pub struct Housekeeper {
     progress: u64,
 }
 
-impl Lazy {
-    /// Begins; `progress`: what has been done by then, by any count.
-    pub fn after(progress: u64) -> Lazy {
-        Lazy { progress }
+impl Housekeeper {
+    /// Creates the housekeeping state. `progress` is the current value of any counter that changes
+    /// with activity.
+    pub fn new(progress: u64) -> Housekeeper {
+        Housekeeper { progress }
     }
 
-    /// Writes what is old enough, with what has been done by now; gives the time until it is due again. Where nothing came
-    /// nothing is old enough soon.
-    pub fn tidy(&mut self, objects: &Objects, progress: u64) -> Duration {
-        objects.write_old_times(LAZY_TIMES.as_millis() as u64);
-        objects.table.tidy();
+    /// Writes the pending times that are old enough, and maintains the object table. Returns the
+    /// delay until the next run, which is longer if `progress` has not changed.
+    pub fn run_once(&mut self, objects: &Objects, progress: u64) -> Duration {
+        objects.write_pending_mtimes(LAZY_MTIME_DELAY.as_millis() as u64);
+        objects.table.maintain();
         if std::mem::replace(&mut self.progress, progress) == progress {
-            IDLE_TIMES
+            IDLE_MTIME_DELAY
         } else {
-            LAZY_TIMES
+            LAZY_MTIME_DELAY
         }
     }
 }

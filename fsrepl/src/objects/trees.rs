@@ -1,7 +1,7 @@
-//! Where a directory is, what is in it, and removing whole trees.
+//! Helpers for locating, listing and recursively removing directories.
 
 use super::Kind;
-use super::flags::{self, freely};
+use super::flags::{self, retry_unlocked};
 use crate::sys::Sys;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
@@ -16,43 +16,43 @@ const DIRECTORY: OFlags = OFlags::RDONLY
     .union(OFlags::NOFOLLOW)
     .union(OFlags::CLOEXEC);
 
-/// The directory that `name` is.
+/// Opens the directory `name` in `dir` without following symlinks.
 pub fn open_directory(dir: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
     rustix::fs::openat(dir, name, DIRECTORY, Mode::empty())
 }
 
-/// The directory that holds `dir`, and its name there. The kernel's word is only a hint, because what it says is
-/// a path; the inode counts.
-pub fn place_of(dir: impl AsFd) -> Sys<(OwnedFd, CString)> {
+/// Returns the parent directory of `dir` and the name of `dir` in it. The path in `/proc/self/fd`
+/// is only a hint, and is confirmed by comparing inode numbers.
+pub fn parent_and_name(dir: impl AsFd) -> Sys<(OwnedFd, CString)> {
     let dir = dir.as_fd();
     let inode = rustix::fs::fstat(dir)?.st_ino;
-    let above = open_directory(dir, c"..")?;
-    let is_it = |name: &CStr| {
-        rustix::fs::statat(&above, name, AtFlags::SYMLINK_NOFOLLOW)
+    let parent = open_directory(dir, c"..")?;
+    let is_same_inode = |name: &CStr| {
+        rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|stat| stat.st_ino == inode)
     };
     let path = std::fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd())).unwrap_or_default();
-    let said = path
+    let hint = path
         .file_name()
         .and_then(|name| CString::new(name.as_bytes()).ok());
-    if let Some(name) = said.filter(|name| is_it(name)) {
-        return Ok((above, name));
+    if let Some(name) = hint.filter(|name| is_same_inode(name)) {
+        return Ok((parent, name));
     }
     let mut name = None;
-    for entry in rustix::fs::Dir::read_from(&above)? {
+    for entry in rustix::fs::Dir::read_from(&parent)? {
         let entry = entry?;
-        if entry.ino() == inode && is_it(entry.file_name()) {
+        if entry.ino() == inode && is_same_inode(entry.file_name()) {
             name = Some(entry.file_name().to_owned());
         }
     }
-    name.map(|name| (above, name)).ok_or(Errno::NOENT)
+    name.map(|name| (parent, name)).ok_or(Errno::NOENT)
 }
 
-/// All names in a directory.
-pub fn names_in(dir: &OwnedFd) -> Sys<Vec<CString>> {
-    let own = open_directory(dir, c".")?;
+/// Returns all names in a directory except `.` and `..`.
+pub fn list_names(dir: &OwnedFd) -> Sys<Vec<CString>> {
+    let reopened = open_directory(dir, c".")?;
     let mut names = Vec::new();
-    for entry in rustix::fs::Dir::new(own)? {
+    for entry in rustix::fs::Dir::new(reopened)? {
         let entry = entry?;
         let name = entry.file_name();
         if name != c"." && name != c".." {
@@ -62,62 +62,63 @@ pub fn names_in(dir: &OwnedFd) -> Sys<Vec<CString>> {
     Ok(names)
 }
 
-/// Removes what `name` is, with everything below it, until it is done or told to stop. Iterative: trees can be
-/// deeper than stacks.
+/// Removes `name` and everything below it. Returns early, with success, if `stop` is set. The walk
+/// is iterative, because a deep tree could overflow the stack.
 pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> {
-    let mut open = vec![(Rc::new(rustix::io::dup(parent)?), name.to_owned())];
-    while let Some((dir, name)) = open.last() {
+    let mut stack = vec![(Rc::new(rustix::io::dup(parent)?), name.to_owned())];
+    while let Some((dir, name)) = stack.last() {
         if stop.load(Relaxed) {
             return Ok(());
         }
         let dir: &OwnedFd = dir;
-        let directory = match remove(dir, name, AtFlags::empty()) {
+        let is_directory = match force_unlink(dir, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => false,
             Err(Errno::ISDIR) => true,
-            Err(why) => return Err(why),
+            Err(err) => return Err(err),
         };
-        if directory {
-            match remove(dir, name, AtFlags::REMOVEDIR) {
+        if is_directory {
+            match force_unlink(dir, name, AtFlags::REMOVEDIR) {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(Errno::NOTEMPTY | Errno::EXIST) => {
                     let inner = Rc::new(open_directory(dir, name)?);
-                    // What is in it goes as well: it stays unlocked.
-                    flags::change(
+                    // The directory is removed with its content, so its flags are not restored.
+                    flags::set_fd(
                         inner.as_fd(),
-                        flags::of(inner.as_fd()).unwrap_or(0) & !flags::LOCKING,
+                        flags::get_fd(inner.as_fd()).unwrap_or(0) & !flags::LOCKING,
                     );
-                    for child in names_in(&inner)? {
-                        open.push((inner.clone(), child));
+                    for child in list_names(&inner)? {
+                        stack.push((inner.clone(), child));
                     }
                     continue;
                 }
                 Err(Errno::NOTDIR) => continue,
-                Err(why) => return Err(why),
+                Err(err) => return Err(err),
             }
         }
-        open.pop();
+        stack.pop();
     }
     Ok(())
 }
 
-fn remove(dir: &OwnedFd, name: &CStr, flags: AtFlags) -> Sys<()> {
+fn force_unlink(dir: &OwnedFd, name: &CStr, flags: AtFlags) -> Sys<()> {
     crate::faults::step("remove")?;
     match rustix::fs::unlinkat(dir, name, flags) {
         Err(Errno::PERM) => {
-            let it = open_plain(dir.as_fd(), name)?;
-            let fds: Vec<BorrowedFd<'_>> = it.iter().map(AsFd::as_fd).collect();
-            freely(&fds, || rustix::fs::unlinkat(dir, name, flags))
+            let object = open_file_or_dir(dir.as_fd(), name)?;
+            let fds: Vec<BorrowedFd<'_>> = object.iter().map(AsFd::as_fd).collect();
+            retry_unlocked(&fds, || rustix::fs::unlinkat(dir, name, flags))
         }
         other => other,
     }
 }
 
-/// A descriptor of what can have inode flags: files and directories.
-pub fn open_plain(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<OwnedFd>> {
+/// Opens `name` if it can have inode flags, that is, if it is a regular file or a directory.
+/// Returns `None` for other types.
+pub fn open_file_or_dir(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<OwnedFd>> {
     let mode = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode;
-    if !matches!(Kind::of(mode), Kind::File | Kind::Directory) {
+    if !matches!(Kind::from_mode(mode), Kind::File | Kind::Directory) {
         return Ok(None);
     }
-    let open = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    rustix::fs::openat(dir, name, open, Mode::empty()).map(Some)
+    let open_flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    rustix::fs::openat(dir, name, open_flags, Mode::empty()).map(Some)
 }

@@ -1,7 +1,7 @@
-//! A directory outside the tree for files that have no name in it.
+//! A directory outside the replicated tree for files that have no name in it.
 //!
-//! On the primary, a link here keeps an open file without a name alive when descriptors are short.
-//! On the secondary it is the staging directory, where a file is filled before it gets its name.
+//! On the primary, a link here keeps an open, unlinked file alive when descriptors are scarce. On
+//! the secondary it is the staging directory, where a file is filled before it gets its name.
 
 use crate::id::ObjectId;
 use crate::objects::trees::remove_tree;
@@ -17,23 +17,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const DIRECTORY: &str = "unnamed";
 
-/// The names, if this node has a place for them. Removing the value removes them.
+/// The directory and the links in it. Dropping the value removes the links.
 #[derive(Default)]
 pub struct Unnamed {
     dir: OnceLock<OwnedFd>,
-    kept: RwLock<FxHashSet<u64>>,
-    any: AtomicBool,
+    linked: RwLock<FxHashSet<u64>>,
+    has_links: AtomicBool,
 }
 
 impl Unnamed {
-    /// From now on there is a place, inside the hidden directory; what a killed engine left there goes.
-    pub fn settle(&self, hidden: impl AsFd) -> Sys<()> {
-        match mkdirat(&hidden, DIRECTORY, Mode::RWXU) {
+    /// Creates or opens the directory inside the metadata directory, and removes anything that a
+    /// killed engine left there.
+    pub fn initialize(&self, meta_dir: impl AsFd) -> Sys<()> {
+        match mkdirat(&meta_dir, DIRECTORY, Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => {}
-            Err(why) => return Err(why),
+            Err(mkdir_err) => return Err(mkdir_err),
         }
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let dir = openat(&hidden, DIRECTORY, flags, Mode::empty())?;
+        let dir = openat(&meta_dir, DIRECTORY, flags, Mode::empty())?;
         clear(&dir)?;
         // A staged file must get only the ACL and flags that the primary sends, but this directory
         // may have inherited some from the root of the tree.
@@ -41,15 +42,19 @@ impl Unnamed {
             Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::ROFS) => {}
             Err(err) => return Err(err),
         }
-        super::flags::change(dir.as_fd(), 0);
-        // Set once only: a second place would be the same.
+        super::flags::set_fd(dir.as_fd(), 0);
+        // A second call opens the same directory, so the first descriptor is kept.
         let _ = self.dir.set(dir);
         Ok(())
     }
 
-    /// Empties the directory on a secondary and returns it; `None` before [`Unnamed::settle`].
-    /// `on_removal` gets the ID and inode number of each staged file that has no other name.
-    pub fn emptied(&self, on_removal: impl Fn(ObjectId, u64)) -> Sys<Option<BorrowedFd<'_>>> {
+    /// Empties the directory on a secondary and returns it, or `None` before
+    /// [`Unnamed::initialize`]. `on_removal` receives the ID and inode number of each staged file
+    /// that has no other name.
+    pub fn clear_for_staging(
+        &self,
+        on_removal: impl Fn(ObjectId, u64),
+    ) -> Sys<Option<BorrowedFd<'_>>> {
         let Some(dir) = self.dir.get() else {
             return Ok(None);
         };
@@ -66,15 +71,15 @@ impl Unnamed {
         Ok(Some(dir.as_fd()))
     }
 
-    /// Takes what `name` in `parent` is out of the tree, and removes it with everything below it meanwhile.
-    pub fn swallow(&self, parent: impl AsFd, name: &CStr) -> Sys<()> {
+    /// Moves `name` out of `parent` and removes it recursively in the background.
+    pub fn remove_in_background(&self, parent: impl AsFd, name: &CStr) -> Sys<()> {
         let dir = self.dir.get().ok_or(Errno::NOTEMPTY)?;
         let inode = statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
-        let swallowed = CString::new(format!("left-{inode}")).expect("no NUL in it");
-        renameat(parent, name, dir, &*swallowed)?;
+        let moved_name = CString::new(format!("left-{inode}")).expect("the name contains no NUL");
+        renameat(parent, name, dir, &*moved_name)?;
         let dir = rustix::io::dup(dir)?;
-        // Without a thread, or where it fails, it goes at the next start.
-        let work = move || remove_tree(&dir, &swallowed, &AtomicBool::new(false));
+        // If the thread cannot start or the removal fails, the next engine start cleans up.
+        let work = move || remove_tree(&dir, &moved_name, &AtomicBool::new(false));
         drop(
             std::thread::Builder::new()
                 .name("leftovers".into())
@@ -83,37 +88,38 @@ impl Unnamed {
         Ok(())
     }
 
-    /// Gives the file behind `pin` a name; false without a place.
-    pub fn keep(&self, id: ObjectId, pin: impl AsFd) -> Sys<bool> {
+    /// Links the file behind `pin` into the directory. Returns false before
+    /// [`Unnamed::initialize`].
+    pub fn add_link(&self, id: ObjectId, pin: impl AsFd) -> Sys<bool> {
         let Some(dir) = self.dir.get() else {
             return Ok(false);
         };
-        linkat(pin, c"", dir, name(id), AtFlags::EMPTY_PATH)?;
-        self.any.store(true, Ordering::Release);
-        self.kept.write().insert(id.0);
+        linkat(pin, c"", dir, link_name(id), AtFlags::EMPTY_PATH)?;
+        self.has_links.store(true, Ordering::Release);
+        self.linked.write().insert(id.0);
         Ok(true)
     }
 
-    /// Whether the object is kept here.
-    pub fn has(&self, id: ObjectId) -> bool {
-        self.any.load(Ordering::Acquire) && self.kept.read().contains(&id.0)
+    /// Returns true if the object is linked here.
+    pub fn contains(&self, id: ObjectId) -> bool {
+        self.has_links.load(Ordering::Acquire) && self.linked.read().contains(&id.0)
     }
 
-    /// Lets the file go; false if it was not kept here.
-    pub fn forget(&self, id: ObjectId) -> bool {
-        if !self.any.load(Ordering::Acquire) {
+    /// Removes the object's link. Returns false if it had none.
+    pub fn remove_link(&self, id: ObjectId) -> bool {
+        if !self.has_links.load(Ordering::Acquire) {
             return false;
         }
-        let mut kept = self.kept.write();
-        if !kept.remove(&id.0) {
+        let mut linked = self.linked.write();
+        if !linked.remove(&id.0) {
             return false;
         }
-        self.any.store(!kept.is_empty(), Ordering::Release);
-        drop(kept);
+        self.has_links.store(!linked.is_empty(), Ordering::Release);
+        drop(linked);
         if let Some(dir) = self.dir.get()
-            && let Err(why) = unlinkat(dir, name(id), AtFlags::empty())
+            && let Err(err) = unlinkat(dir, link_name(id), AtFlags::empty())
         {
-            tracing::warn!(%id, %why, "a removed file keeps its room until the next start");
+            tracing::warn!(%id, %err, "failed to remove an unlinked file: its space is freed at the next start");
         }
         true
     }
@@ -122,13 +128,13 @@ impl Unnamed {
 impl Drop for Unnamed {
     fn drop(&mut self) {
         if let Some(dir) = self.dir.get() {
-            // What cannot be removed goes at the next start.
+            // Anything that cannot be removed now is removed at the next start.
             let _ = clear(dir);
         }
     }
 }
 
-fn name(id: ObjectId) -> String {
+fn link_name(id: ObjectId) -> String {
     format!("{:016x}", id.0)
 }
 
@@ -148,22 +154,30 @@ mod tests {
     use std::fs::{self, File};
 
     #[test]
-    fn a_kept_file_lives_until_it_is_forgotten() {
+    fn link_exists_until_removed_or_restart() {
         let temp = tempfile::tempdir().unwrap();
-        let hidden = File::open(temp.path()).unwrap();
+        let meta_dir = File::open(temp.path()).unwrap();
         let unnamed = Unnamed::default();
         let path = temp.path().join("file");
         fs::write(&path, "content").unwrap();
         let pin = File::open(&path).unwrap();
-        assert_eq!(unnamed.keep(ObjectId(7), &pin), Ok(false), "no place yet");
-        unnamed.settle(&hidden).unwrap();
-        assert_eq!(unnamed.keep(ObjectId(7), &pin), Ok(true));
-        let inside = temp.path().join(DIRECTORY).join(name(ObjectId(7)));
-        assert!(unnamed.has(ObjectId(7)) && inside.exists());
-        assert!(unnamed.forget(ObjectId(7)) && !unnamed.forget(ObjectId(7)) && !inside.exists());
-        assert_eq!(unnamed.keep(ObjectId(8), &pin), Ok(true));
+        assert_eq!(
+            unnamed.add_link(ObjectId(7), &pin),
+            Ok(false),
+            "not initialized yet"
+        );
+        unnamed.initialize(&meta_dir).unwrap();
+        assert_eq!(unnamed.add_link(ObjectId(7), &pin), Ok(true));
+        let inside = temp.path().join(DIRECTORY).join(link_name(ObjectId(7)));
+        assert!(unnamed.contains(ObjectId(7)) && inside.exists());
+        assert!(
+            unnamed.remove_link(ObjectId(7))
+                && !unnamed.remove_link(ObjectId(7))
+                && !inside.exists()
+        );
+        assert_eq!(unnamed.add_link(ObjectId(8), &pin), Ok(true));
         let after_a_crash = Unnamed::default();
-        after_a_crash.settle(&hidden).unwrap();
+        after_a_crash.initialize(&meta_dir).unwrap();
         assert_eq!(
             fs::read_dir(temp.path().join(DIRECTORY)).unwrap().count(),
             0

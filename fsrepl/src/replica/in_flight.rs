@@ -1,151 +1,165 @@
-//! Operations that were given a number and are not acknowledged. Pure: the caller completes what it gets.
+//! Tracks operations that have a sequence number but are not acknowledged yet. This module is pure:
+//! it returns completions for the caller to run.
 
 use crate::id::Seq;
-use crate::limits::{AHEAD_AGE, AHEAD_BYTES, AHEAD_OPERATIONS, CONGESTED_AFTER};
+use crate::limits::{
+    CONGESTED_AFTER, WRITE_BEHIND_AGE, WRITE_BEHIND_BYTES, WRITE_BEHIND_OPERATIONS,
+};
 use rustc_hash::FxHashMap;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// What completes an operation.
+/// The point at which an operation completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum When {
-    /// Its place in the order, as long as not too much is on its way.
+pub enum CompletionPoint {
+    /// As soon as it has a sequence number (write-behind), unless the backlog is full.
     Ordered,
-    /// The peer has applied it.
+    /// When the peer has applied it.
     Applied,
-    /// The peer has it on stable storage.
+    /// When the peer has it on stable storage.
     Stable,
 }
 
-/// What is on its way to the peer.
+/// The operations that the peer has not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OnWay {
+pub struct Backlog {
     pub operations: usize,
-    /// Bytes in them.
+    /// Their total size in bytes.
     pub bytes: u64,
-    /// Since when the first of them is.
+    /// The time at which the oldest one was queued, or `None` if there are none.
     pub since: Option<Duration>,
 }
 
-impl OnWay {
-    /// Whether whoever brings more at `now` has to wait.
+impl Backlog {
+    /// Returns true if a write-behind limit is exceeded at `now`, so that further writers must
+    /// wait.
     fn is_full(self, now: Duration) -> bool {
         let old = self
             .since
-            .is_some_and(|since| now.saturating_sub(since) > AHEAD_AGE);
-        old || self.operations > AHEAD_OPERATIONS || self.bytes > AHEAD_BYTES
+            .is_some_and(|since| now.saturating_sub(since) > WRITE_BEHIND_AGE);
+        old || self.operations > WRITE_BEHIND_OPERATIONS || self.bytes > WRITE_BEHIND_BYTES
     }
 }
 
 struct Sent {
     seq: Seq,
     bytes: u64,
-    at: Duration,
+    queued_at: Duration,
 }
 
-/// What waits for the peer, with whatever `T` completes it.
+/// The unacknowledged operations and their completions of type `T`.
 pub struct InFlight<T> {
-    /// Everything, in order.
-    way: VecDeque<Sent>,
+    /// All unacknowledged operations, in sequence order.
+    unacked: VecDeque<Sent>,
     bytes: u64,
-    /// Complete when the peer has applied so much, in order.
+    /// Completions that run once the peer has applied the given sequence number, in order.
     applied: VecDeque<(Seq, T)>,
-    /// Complete when the peer has them on stable storage, each by itself.
+    /// Completions that run individually, once the peer reports their operation stable.
     stable: FxHashMap<Seq, T>,
-    /// When it was first and last found full, without a long pause between.
-    full: Option<(Duration, Duration)>,
+    /// The first and last time that the backlog was found full, with no long gap in between.
+    full_period: Option<(Duration, Duration)>,
 }
 
 impl<T> Default for InFlight<T> {
     fn default() -> Self {
         InFlight {
-            way: VecDeque::new(),
+            unacked: VecDeque::new(),
             bytes: 0,
             applied: VecDeque::new(),
             stable: FxHashMap::default(),
-            full: None,
+            full_period: None,
         }
     }
 }
 
 impl<T> InFlight<T> {
-    /// An operation of so many bytes is on its way since `now`, or will be after a resync. Numbers do not fall.
-    pub fn note(&mut self, seq: Seq, bytes: u64, now: Duration) {
+    /// Records an operation of `bytes` bytes that was queued at `now`, or that a later resync will
+    /// deliver. Sequence numbers must not decrease.
+    pub fn record(&mut self, seq: Seq, bytes: u64, now: Duration) {
         debug_assert!(
-            self.way.back().is_none_or(|last| last.seq <= seq),
-            "numbers rise"
+            self.unacked.back().is_none_or(|last| last.seq <= seq),
+            "sequence numbers must not decrease"
         );
-        self.way.push_back(Sent {
+        self.unacked.push_back(Sent {
             seq,
             bytes,
-            at: now,
+            queued_at: now,
         });
         self.bytes += bytes;
     }
 
-    /// Enters what completes the operation that was noted last; gives it back where that is so already.
-    pub fn enter(&mut self, seq: Seq, when: When, done: T, now: Duration) -> Option<T> {
-        let until = match when {
-            When::Stable => {
+    /// Registers the completion of the most recently recorded operation. Returns it if the
+    /// operation is already complete.
+    pub fn register_completion(
+        &mut self,
+        seq: Seq,
+        point: CompletionPoint,
+        done: T,
+        now: Duration,
+    ) -> Option<T> {
+        let until = match point {
+            CompletionPoint::Stable => {
                 self.stable.insert(seq, done);
                 return None;
             }
-            When::Ordered if !self.note_full(now) => return Some(done),
-            // Half of what is on its way: the connection has work while the writer is woken.
-            When::Ordered => self
-                .way
-                .get(self.way.len() / 2)
+            CompletionPoint::Ordered if !self.check_full(now) => return Some(done),
+            // Wait for half of the backlog only, so that the connection stays busy while the writer
+            // wakes up.
+            CompletionPoint::Ordered => self
+                .unacked
+                .get(self.unacked.len() / 2)
                 .map_or(seq, |sent| sent.seq),
-            When::Applied => seq,
+            CompletionPoint::Applied => seq,
         };
         debug_assert!(
             self.applied.back().is_none_or(|(last, _)| *last <= until),
-            "numbers rise"
+            "sequence numbers must not decrease"
         );
         self.applied.push_back((until, done));
         None
     }
 
-    /// Whether as much is on its way as may be.
+    /// Returns true if the backlog exceeds a write-behind limit.
     pub fn is_full(&self, now: Duration) -> bool {
-        self.on_way().is_full(now)
+        self.backlog().is_full(now)
     }
 
-    /// The same, and it is remembered.
-    fn note_full(&mut self, now: Duration) -> bool {
-        self.full
+    /// Like [`InFlight::is_full`], and records the result for congestion detection.
+    fn check_full(&mut self, now: Duration) -> bool {
+        self.full_period
             .take_if(|(_, last)| now.saturating_sub(*last) > CONGESTED_AFTER);
-        let full = self.is_full(now);
-        if full {
-            self.full.get_or_insert((now, now)).1 = now;
+        let full_period = self.is_full(now);
+        if full_period {
+            self.full_period.get_or_insert((now, now)).1 = now;
         }
-        full
+        full_period
     }
 
-    /// Whether more is written than the way and the peer take, for longer than a burst.
+    /// Returns true if writes have exceeded the capacity of the network and the peer for longer
+    /// than a burst.
     pub fn is_congested(&mut self, now: Duration) -> bool {
-        self.note_full(now);
-        self.full
+        self.check_full(now);
+        self.full_period
             .is_some_and(|(first, last)| last.saturating_sub(first) >= CONGESTED_AFTER)
     }
 
-    pub fn on_way(&self) -> OnWay {
-        OnWay {
-            operations: self.way.len(),
+    pub fn backlog(&self) -> Backlog {
+        Backlog {
+            operations: self.unacked.len(),
             bytes: self.bytes,
-            since: self.way.front().map(|sent| sent.at),
+            since: self.unacked.front().map(|sent| sent.queued_at),
         }
     }
 
-    /// Takes what an acknowledgement completes.
+    /// Processes an acknowledgement and appends the completions that it releases to `completed`.
     pub fn acknowledge(
         &mut self,
         applied: Seq,
         stable: impl IntoIterator<Item = Seq>,
         completed: &mut Vec<T>,
     ) {
-        while self.way.front().is_some_and(|sent| sent.seq <= applied) {
-            self.bytes -= self.way.pop_front().map_or(0, |sent| sent.bytes);
+        while self.unacked.front().is_some_and(|sent| sent.seq <= applied) {
+            self.bytes -= self.unacked.pop_front().map_or(0, |sent| sent.bytes);
         }
         while self.applied.front().is_some_and(|(seq, _)| *seq <= applied) {
             completed.extend(self.applied.pop_front().map(|(_, done)| done));
@@ -157,21 +171,22 @@ impl<T> InFlight<T> {
         );
     }
 
-    /// Of what has to be on stable storage there, the operation that waits longest.
+    /// Returns the oldest operation that is waiting to become stable on the peer.
     pub fn oldest_stable(&self) -> Option<Seq> {
         self.stable.keys().min().copied()
     }
 
-    /// Takes everything that waits: the peer is gone. What was on its way counts until [`InFlight::forget`].
+    /// Removes and returns all completions after the peer is lost. The backlog still counts until
+    /// [`InFlight::clear_backlog`].
     pub fn drain(&mut self) -> Vec<T> {
         let mut all: Vec<T> = self.applied.drain(..).map(|(_, done)| done).collect();
         all.extend(self.stable.drain().map(|(_, done)| done));
         all
     }
 
-    /// Nothing is on its way any more: a resync brings it.
-    pub fn forget(&mut self) {
-        self.way.clear();
+    /// Clears the backlog, because a resync will deliver these changes.
+    pub fn clear_backlog(&mut self) {
+        self.unacked.clear();
         self.bytes = 0;
     }
 }
@@ -185,11 +200,11 @@ mod tests {
     fn send(
         in_flight: &mut InFlight<&'static str>,
         seq: Seq,
-        when: When,
+        point: CompletionPoint,
         done: &'static str,
     ) -> Option<&'static str> {
-        in_flight.note(seq, 100, NOW);
-        in_flight.enter(seq, when, done, NOW)
+        in_flight.record(seq, 100, NOW);
+        in_flight.register_completion(seq, point, done, NOW)
     }
 
     fn acknowledge(
@@ -203,15 +218,15 @@ mod tests {
     }
 
     #[test]
-    fn memory_completes_in_order_and_stable_one_by_one() {
+    fn applied_completes_in_order_and_stable_individually() {
         let mut in_flight = InFlight::default();
-        for (seq, when, done) in [
-            (1, When::Applied, "write 1"),
-            (2, When::Stable, "fsync 2"),
-            (3, When::Applied, "write 3"),
-            (4, When::Stable, "fsync 4"),
+        for (seq, point, done) in [
+            (1, CompletionPoint::Applied, "write 1"),
+            (2, CompletionPoint::Stable, "fsync 2"),
+            (3, CompletionPoint::Applied, "write 3"),
+            (4, CompletionPoint::Stable, "fsync 4"),
         ] {
-            assert_eq!(send(&mut in_flight, seq, when, done), None);
+            assert_eq!(send(&mut in_flight, seq, point, done), None);
         }
         assert_eq!(
             (
@@ -221,64 +236,76 @@ mod tests {
             (vec!["write 1", "write 3"], Some(2))
         );
         assert_eq!(acknowledge(&mut in_flight, 4, &[4]), ["fsync 4"]);
-        assert_eq!(in_flight.on_way(), OnWay::default());
+        assert_eq!(in_flight.backlog(), Backlog::default());
         assert_eq!(in_flight.drain(), ["fsync 2"]);
     }
 
     #[test]
-    fn what_is_ordered_is_complete_until_too_much_is_on_its_way() {
+    fn write_behind_completes_until_backlog_is_full() {
         let mut in_flight = InFlight::default();
-        let most = AHEAD_OPERATIONS as Seq;
-        for seq in 1..=most {
+        let limit = WRITE_BEHIND_OPERATIONS as Seq;
+        for seq in 1..=limit {
             assert_eq!(
-                send(&mut in_flight, seq, When::Ordered, "ahead"),
+                send(&mut in_flight, seq, CompletionPoint::Ordered, "ahead"),
                 Some("ahead")
             );
         }
         assert_eq!(
-            send(&mut in_flight, most + 1, When::Ordered, "one too many"),
+            send(
+                &mut in_flight,
+                limit + 1,
+                CompletionPoint::Ordered,
+                "one too many"
+            ),
             None
         );
-        assert_eq!(send(&mut in_flight, most + 2, When::Stable, "fsync"), None);
-        assert_eq!(acknowledge(&mut in_flight, most / 4, &[]), [""; 0]);
         assert_eq!(
-            acknowledge(&mut in_flight, most / 2 + 1, &[]),
+            send(&mut in_flight, limit + 2, CompletionPoint::Stable, "fsync"),
+            None
+        );
+        assert_eq!(acknowledge(&mut in_flight, limit / 4, &[]), [""; 0]);
+        assert_eq!(
+            acknowledge(&mut in_flight, limit / 2 + 1, &[]),
             ["one too many"],
-            "not before there is room, nor as late as its own"
+            "completes when half of the backlog is acknowledged, without waiting for its own ack"
         );
         assert_eq!(
-            send(&mut in_flight, most + 3, When::Ordered, "ahead"),
+            send(&mut in_flight, limit + 3, CompletionPoint::Ordered, "ahead"),
             Some("ahead")
         );
     }
 
-    /// The last seconds are what a crash may take: many small operations on a slow way are as old as few large ones.
+    /// The age limit bounds the data that a crash can lose, also when many small operations cross a
+    /// slow link.
     #[test]
-    fn bytes_and_age_are_bounded_too() {
+    fn backlog_is_bounded_by_bytes_and_age() {
         let mut in_flight = InFlight::default();
-        in_flight.note(1, AHEAD_BYTES + 1, NOW);
-        assert_eq!(in_flight.enter(1, When::Ordered, "large", NOW), None);
+        in_flight.record(1, WRITE_BEHIND_BYTES + 1, NOW);
+        assert_eq!(
+            in_flight.register_completion(1, CompletionPoint::Ordered, "large", NOW),
+            None
+        );
         assert_eq!(acknowledge(&mut in_flight, 1, &[]), ["large"]);
-        in_flight.note(2, 1, NOW);
+        in_flight.record(2, 1, NOW);
         assert_eq!(
             (
-                in_flight.is_full(NOW + AHEAD_AGE),
-                in_flight.is_full(NOW + AHEAD_AGE * 2)
+                in_flight.is_full(NOW + WRITE_BEHIND_AGE),
+                in_flight.is_full(NOW + WRITE_BEHIND_AGE * 2)
             ),
             (false, true)
         );
         assert!(
-            in_flight.drain().is_empty() && in_flight.is_full(NOW + AHEAD_AGE * 2),
-            "the peer is gone, and has not got it"
+            in_flight.drain().is_empty() && in_flight.is_full(NOW + WRITE_BEHIND_AGE * 2),
+            "the backlog still counts after the peer is lost"
         );
-        in_flight.forget();
-        assert!(!in_flight.is_full(NOW + AHEAD_AGE * 2));
+        in_flight.clear_backlog();
+        assert!(!in_flight.is_full(NOW + WRITE_BEHIND_AGE * 2));
     }
 
     #[test]
-    fn congestion_is_longer_than_a_burst_and_ends_by_itself() {
+    fn congestion_outlasts_a_burst_and_then_expires() {
         let (mut flight, moment) = (InFlight::<()>::default(), Duration::from_millis(1));
-        flight.note(1, AHEAD_BYTES + 1, Duration::ZERO);
+        flight.record(1, WRITE_BEHIND_BYTES + 1, Duration::ZERO);
         assert!(
             !flight.is_congested(Duration::ZERO) && !flight.is_congested(CONGESTED_AFTER - moment)
         );

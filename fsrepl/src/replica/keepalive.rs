@@ -1,155 +1,176 @@
-//! When a peer counts as lost. Pure: the clock comes from outside.
+//! Failure detection for a replication connection. This module is pure: the caller supplies the
+//! time.
 //!
-//! Time in which this process itself did not run (stopped, swapped out, a paused virtual machine) does not
-//! count against the peer: what it sent meanwhile has not been read yet.
+//! Time during which this process did not run (stopped, swapped out, or in a paused virtual
+//! machine) does not count against the peer, because the data that it sent meanwhile has not been
+//! read yet.
 
 use std::time::Duration;
 
-/// Shortest time between two looks.
-const TICK: Duration = Duration::from_millis(10);
-/// Bounds of the silence of our own after which something is said: several of these must be late in a row.
-const OWN_SILENCE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
-/// Bounds of how late a look must come to mean that we were not running.
-const OWN_STALL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(230));
+/// The minimum interval between two checks.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// The bounds of the idle time after which a keepalive is sent. Several keepalives in a row must be
+/// late before the peer times out.
+const KEEPALIVE_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(20), Duration::from_millis(400));
+/// The bounds of the delay after which a late check means that this process was not running.
+const LOCAL_STALL_THRESHOLD: (Duration, Duration) =
+    (Duration::from_millis(50), Duration::from_millis(230));
 
-/// Bound of how much later a look may come, for the good of the processor.
-const SLACK: Duration = Duration::from_millis(20);
+/// The maximum timer slack of a check, which reduces wakeups.
+const MAX_SLACK: Duration = Duration::from_millis(20);
 
-/// What to do now.
+/// The result of a keepalive check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerHealth {
-    /// Nothing.
-    Well,
-    /// Say something, so that the peer does not think we are lost.
-    Speak,
-    /// The peer has been silent for this long.
+    /// No action is needed.
+    Healthy,
+    /// A keepalive must be sent, so that the peer does not time out.
+    KeepaliveDue,
+    /// Nothing has been received from the peer for this long.
     Lost(Duration),
 }
 
-/// Keeps account of one connection.
+/// The keepalive state of one connection.
 #[derive(Debug)]
 pub struct Keepalive {
     timeout: Duration,
-    /// Of our own: then something is said.
-    silence: Duration,
-    /// When the next look is due.
+    /// The idle time after which a keepalive is sent.
+    interval: Duration,
+    /// The time at which the next check is due.
     due: Duration,
-    /// Silence is counted from here, whatever was heard before.
-    forgiven: Duration,
+    /// The start of the connection or the end of the last local stall. The timeout never counts
+    /// from earlier than this.
+    grace_start: Duration,
 }
 
 impl Keepalive {
-    /// How long to wait before the next look: until something is due, so that a loss is noticed at its time and an idle pair
-    /// costs little.
-    pub fn pause(&mut self, now: Duration, heard: Duration, sent: Duration) -> Duration {
-        let lost = heard.max(self.forgiven) + self.timeout;
-        let silent = sent + self.silence;
-        let pause = lost
-            .min(silent)
+    /// Schedules the next check and returns the time until then. The check happens when a keepalive
+    /// or the timeout is due, so a loss is detected promptly and an idle pair costs little.
+    pub fn next_check_in(
+        &mut self,
+        now: Duration,
+        last_received: Duration,
+        last_sent: Duration,
+    ) -> Duration {
+        let timeout_at = last_received.max(self.grace_start) + self.timeout;
+        let keepalive_at = last_sent + self.interval;
+        let delay = timeout_at
+            .min(keepalive_at)
             .saturating_sub(now)
-            .clamp(TICK, self.silence);
-        self.due = now + pause;
-        pause
+            .clamp(MIN_CHECK_INTERVAL, self.interval);
+        self.due = now + delay;
+        delay
     }
 
-    /// What happened before may be the work of a pause of our own.
-    pub fn forgiven(&self) -> Duration {
-        self.forgiven
+    /// Returns the end of the last local stall. Earlier delays may have been caused by this process
+    /// not running.
+    pub fn grace_start(&self) -> Duration {
+        self.grace_start
     }
 
-    /// How much later than due a look may come.
+    /// Returns how late a check may run.
     pub fn slack(&self) -> Duration {
-        (self.timeout / 50).min(SLACK)
+        (self.timeout / 50).min(MAX_SLACK)
     }
 
-    fn own_stall(&self) -> Duration {
-        (self.timeout / 4).clamp(OWN_STALL.0, OWN_STALL.1)
+    fn local_stall_threshold(&self) -> Duration {
+        (self.timeout / 4).clamp(LOCAL_STALL_THRESHOLD.0, LOCAL_STALL_THRESHOLD.1)
     }
 
-    /// A connection that begins at `now`.
+    /// Creates the state of a connection that starts at `now`.
     pub fn new(timeout: Duration, now: Duration) -> Keepalive {
-        let silence = (timeout / 3).clamp(OWN_SILENCE.0, OWN_SILENCE.1);
+        let interval = (timeout / 3).clamp(KEEPALIVE_INTERVAL.0, KEEPALIVE_INTERVAL.1);
         Keepalive {
             timeout,
-            silence,
+            interval,
             due: now,
-            forgiven: now,
+            grace_start: now,
         }
     }
 
-    /// The same for the side that answers every word of the other one, and speaks by itself only when none comes.
-    pub fn answering(timeout: Duration, now: Duration) -> Keepalive {
-        let silence = (timeout * 2 / 5).clamp(OWN_SILENCE.0, OWN_SILENCE.1 * 2);
+    /// Like [`Keepalive::new`], for the side that acknowledges every keepalive and sends its own
+    /// only if none arrives.
+    pub fn new_responder(timeout: Duration, now: Duration) -> Keepalive {
+        let interval = (timeout * 2 / 5).clamp(KEEPALIVE_INTERVAL.0, KEEPALIVE_INTERVAL.1 * 2);
         Keepalive {
-            silence,
+            interval,
             ..Keepalive::new(timeout, now)
         }
     }
 
-    /// Judges at `now`, given when the peer was heard last and when we sent last.
-    pub fn tick(&mut self, now: Duration, heard: Duration, sent: Duration) -> PeerHealth {
-        if now.saturating_sub(self.due) > self.own_stall() {
-            self.forgiven = now;
-        }
-        self.due = now;
-        let silence = now.saturating_sub(heard.max(self.forgiven));
-        if silence >= self.timeout {
-            PeerHealth::Lost(silence)
-        } else if now.saturating_sub(sent) >= self.silence {
-            PeerHealth::Speak
-        } else {
-            PeerHealth::Well
-        }
-    }
-}
-
-// When something that waits does not move. Pure: the clock comes from outside.
-//
-// The peer's words are not enough to know that a connection works: they pass where large packets get lost, and where its disk
-// stands still. A slow way is no dead one: whatever moves begins the time anew.
-
-/// Watches one thing.
-#[derive(Debug)]
-pub struct Standstill {
-    patience: Duration,
-    /// Since when something waits that has not moved.
-    since: Option<Duration>,
-    moved: u64,
-}
-
-impl Standstill {
-    /// Too long is `patience`.
-    pub fn new(patience: Duration) -> Standstill {
-        Standstill {
-            patience,
-            since: None,
-            moved: 0,
-        }
-    }
-
-    /// Judges at `now`: whether something `waits`, and `moved`, a figure that changes when it gets on. What was before `forgiven`
-    /// does not count. How long nothing has moved, if that is too long.
+    /// Checks the connection at `now`, given the times of the last receive and the last send.
     pub fn tick(
         &mut self,
         now: Duration,
-        forgiven: Duration,
-        waits: bool,
-        moved: u64,
-    ) -> Option<Duration> {
-        if !waits || moved != self.moved {
-            (self.moved, self.since) = (moved, waits.then_some(now));
-            return None;
+        last_received: Duration,
+        last_sent: Duration,
+    ) -> PeerHealth {
+        if now.saturating_sub(self.due) > self.local_stall_threshold() {
+            self.grace_start = now;
         }
-        let still = now.saturating_sub((*self.since.get_or_insert(now)).max(forgiven));
-        (still >= self.patience).then_some(still)
+        self.due = now;
+        let interval = now.saturating_sub(last_received.max(self.grace_start));
+        if interval >= self.timeout {
+            PeerHealth::Lost(interval)
+        } else if now.saturating_sub(last_sent) >= self.interval {
+            PeerHealth::KeepaliveDue
+        } else {
+            PeerHealth::Healthy
+        }
+    }
+}
+
+// Stall detection. It is also pure: the caller supplies the time.
+//
+// Keepalives do not prove that a connection works, because they still arrive when large packets are
+// dropped or when the peer's disk hangs. A slow link is not a failure, so any progress restarts the
+// timer.
+
+/// Detects when one kind of pending work makes no progress.
+#[derive(Debug)]
+pub struct StallDetector {
+    timeout: Duration,
+    /// The time since which work has been pending without progress.
+    since: Option<Duration>,
+    progress: u64,
+}
+
+impl StallDetector {
+    /// Creates a detector that reports a stall after `timeout`.
+    pub fn new(timeout: Duration) -> StallDetector {
+        StallDetector {
+            timeout,
+            since: None,
+            progress: 0,
+        }
     }
 
-    /// Shortens a `pause` from `now` on, so that a standstill is noticed at its time.
-    pub fn pause(&self, now: Duration, pause: Duration) -> Duration {
-        self.since.map_or(pause, |since| {
-            pause
-                .min((since + self.patience).saturating_sub(now))
-                .max(TICK)
+    /// Checks for a stall at `now`. `progress` is a counter that changes whenever the work
+    /// advances. Time before `grace_start` does not count.
+    ///
+    /// Returns the duration of the stall once it reaches the timeout.
+    pub fn tick(
+        &mut self,
+        now: Duration,
+        grace_start: Duration,
+        is_pending: bool,
+        progress: u64,
+    ) -> Option<Duration> {
+        if !is_pending || progress != self.progress {
+            (self.progress, self.since) = (progress, is_pending.then_some(now));
+            return None;
+        }
+        let detector = now.saturating_sub((*self.since.get_or_insert(now)).max(grace_start));
+        (detector >= self.timeout).then_some(detector)
+    }
+
+    /// Shortens `delay`, counted from `now`, so that a stall is detected on time.
+    pub fn next_check_in(&self, now: Duration, delay: Duration) -> Duration {
+        self.since.map_or(delay, |since| {
+            delay
+                .min((since + self.timeout).saturating_sub(now))
+                .max(MIN_CHECK_INTERVAL)
         })
     }
 }
@@ -163,86 +184,94 @@ mod tests {
     }
 
     #[test]
-    fn silence_beyond_the_timeout_is_loss() {
-        let mut pulse = Keepalive::new(ms(1000), ms(0));
+    fn peer_is_lost_after_the_timeout() {
+        let mut keepalive = Keepalive::new(ms(1000), ms(0));
         for now in (50..1000).step_by(50) {
             assert_ne!(
-                pulse.tick(ms(now), ms(0), ms(now)),
+                keepalive.tick(ms(now), ms(0), ms(now)),
                 PeerHealth::Lost(ms(now)),
                 "at {now}"
             );
         }
         assert_eq!(
-            pulse.tick(ms(1000), ms(0), ms(1000)),
+            keepalive.tick(ms(1000), ms(0), ms(1000)),
             PeerHealth::Lost(ms(1000))
         );
     }
 
     #[test]
-    fn a_pause_of_our_own_is_not_held_against_the_peer() {
-        let mut pulse = Keepalive::new(ms(1000), ms(0));
-        assert_eq!(pulse.tick(ms(10_000), ms(0), ms(10_000)), PeerHealth::Well);
+    fn local_stall_does_not_count_against_the_peer() {
+        let mut keepalive = Keepalive::new(ms(1000), ms(0));
+        assert_eq!(
+            keepalive.tick(ms(10_000), ms(0), ms(10_000)),
+            PeerHealth::Healthy
+        );
         for now in (10_050..11_000).step_by(50) {
-            assert_eq!(pulse.tick(ms(now), ms(0), ms(now)), PeerHealth::Well);
+            assert_eq!(keepalive.tick(ms(now), ms(0), ms(now)), PeerHealth::Healthy);
         }
         assert!(matches!(
-            pulse.tick(ms(11_000), ms(0), ms(11_000)),
+            keepalive.tick(ms(11_000), ms(0), ms(11_000)),
             PeerHealth::Lost(_)
         ));
     }
 
     #[test]
-    fn an_idle_side_speaks() {
-        let mut pulse = Keepalive::new(ms(1000), ms(0));
-        assert_eq!(pulse.tick(ms(200), ms(190), ms(0)), PeerHealth::Well);
-        assert_eq!(pulse.tick(ms(340), ms(330), ms(0)), PeerHealth::Speak);
+    fn idle_side_sends_a_keepalive() {
+        let mut keepalive = Keepalive::new(ms(1000), ms(0));
+        assert_eq!(keepalive.tick(ms(200), ms(190), ms(0)), PeerHealth::Healthy);
+        assert_eq!(
+            keepalive.tick(ms(340), ms(330), ms(0)),
+            PeerHealth::KeepaliveDue
+        );
     }
 
-    /// With every timeout several words fit into it.
+    /// Several keepalives fit into the timeout, whatever its value.
     #[test]
-    fn the_timeout_sets_the_pace() {
+    fn keepalive_interval_scales_with_the_timeout() {
         for timeout in [100, 150, 1000, 5000, 11_000] {
-            let pulse = Keepalive::new(ms(timeout), ms(0));
-            let answering = Keepalive::answering(ms(timeout), ms(0));
+            let keepalive = Keepalive::new(ms(timeout), ms(0));
+            let responder = Keepalive::new_responder(ms(timeout), ms(0));
             assert!(
-                pulse.silence * 3 <= ms(timeout) && pulse.own_stall() <= ms(timeout) / 2,
+                keepalive.interval * 3 <= ms(timeout)
+                    && keepalive.local_stall_threshold() <= ms(timeout) / 2,
                 "{timeout}"
             );
             assert!(
-                answering.silence > pulse.silence && answering.silence * 5 <= ms(timeout) * 2,
+                responder.interval > keepalive.interval
+                    && responder.interval * 5 <= ms(timeout) * 2,
                 "{timeout}"
             );
         }
     }
 
     #[test]
-    fn the_next_look_is_when_something_is_due() {
-        let mut pulse = Keepalive::new(ms(1000), ms(0));
+    fn next_check_is_at_the_earliest_deadline() {
+        let mut keepalive = Keepalive::new(ms(1000), ms(0));
         assert_eq!(
-            pulse.pause(ms(100), ms(100), ms(50)),
-            ms(50) + pulse.silence - ms(100),
-            "then it has to speak"
+            keepalive.next_check_in(ms(100), ms(100), ms(50)),
+            ms(50) + keepalive.interval - ms(100),
+            "a keepalive is due then"
         );
         assert_eq!(
-            pulse.pause(ms(900), ms(0), ms(900)),
+            keepalive.next_check_in(ms(900), ms(0), ms(900)),
             ms(100),
-            "then the peer counts as lost"
+            "the timeout expires then"
         );
         assert_eq!(
-            pulse.pause(ms(900), ms(900), ms(0)),
-            TICK,
-            "it is late, and the stream may be busy"
+            keepalive.next_check_in(ms(900), ms(900), ms(0)),
+            MIN_CHECK_INTERVAL,
+            "the keepalive is overdue, but the stream may be busy"
         );
     }
 
     #[test]
-    fn a_look_that_comes_in_time_after_a_long_pause_is_no_stall() {
-        let mut pulse = Keepalive::new(ms(1000), ms(0));
-        let pause = pulse.pause(ms(0), ms(0), ms(0));
-        assert_eq!(pulse.tick(pause, ms(0), pause), PeerHealth::Well);
-        let pause = pulse.pause(ms(900), ms(0), ms(900));
+    fn punctual_check_after_long_delay_is_not_a_stall() {
+        let mut keepalive = Keepalive::new(ms(1000), ms(0));
+        let delay = keepalive.next_check_in(ms(0), ms(0), ms(0));
+        assert_eq!(keepalive.tick(delay, ms(0), delay), PeerHealth::Healthy);
+        let delay = keepalive.next_check_in(ms(900), ms(0), ms(900));
         assert_eq!(
-            pulse.tick(ms(900) + pause, ms(0), ms(900)),
+            keepalive.tick(ms(900) + delay, ms(0), ms(900)),
             PeerHealth::Lost(ms(1000))
         );
     }
@@ -250,52 +279,63 @@ mod tests {
     const NEVER: Duration = Duration::ZERO;
 
     #[test]
-    fn what_waits_and_does_not_move_stands_still() {
-        let mut still = Standstill::new(ms(1000));
-        assert_eq!(still.tick(ms(5000), NEVER, false, 7), None, "nothing waits");
-        assert_eq!(still.pause(ms(5000), ms(300)), ms(300));
+    fn pending_work_without_progress_is_a_stall() {
+        let mut detector = StallDetector::new(ms(1000));
         assert_eq!(
-            still.tick(ms(5300), NEVER, true, 7),
+            detector.tick(ms(5000), NEVER, false, 7),
+            None,
+            "nothing is pending"
+        );
+        assert_eq!(detector.next_check_in(ms(5000), ms(300)), ms(300));
+        assert_eq!(
+            detector.tick(ms(5300), NEVER, true, 7),
             None,
             "it may have been sent just now"
         );
-        assert_eq!(still.tick(ms(6299), NEVER, true, 7), None);
-        assert_eq!(still.pause(ms(6200), ms(300)), ms(100), "then it is due");
-        assert_eq!(still.tick(ms(6300), NEVER, true, 7), Some(ms(1000)));
+        assert_eq!(detector.tick(ms(6299), NEVER, true, 7), None);
+        assert_eq!(
+            detector.next_check_in(ms(6200), ms(300)),
+            ms(100),
+            "the timeout expires then"
+        );
+        assert_eq!(detector.tick(ms(6300), NEVER, true, 7), Some(ms(1000)));
     }
 
-    /// A modem takes a fifth of a second for each packet, and a minute for what a fast disk sends in one go.
+    /// A modem needs 200 ms per packet, and a minute for what a fast disk produces in one burst.
     #[test]
-    fn a_slow_way_is_no_dead_one() {
-        let mut still = Standstill::new(ms(1000));
+    fn slow_link_is_not_a_stall() {
+        let mut detector = StallDetector::new(ms(1000));
         for step in 0..300_u64 {
-            assert_eq!(still.tick(ms(step * 200), NEVER, true, step * 1448), None);
+            assert_eq!(
+                detector.tick(ms(step * 200), NEVER, true, step * 1448),
+                None
+            );
         }
         for step in 0..300_u64 {
             assert_eq!(
-                still.tick(ms(60_000 + step * 900), NEVER, true, step),
+                detector.tick(ms(60_000 + step * 900), NEVER, true, step),
                 None,
-                "nor one that is slower yet"
+                "an even slower link is not a stall either"
             );
         }
     }
 
     #[test]
-    fn a_pause_of_our_own_does_not_count() {
-        let mut still = Standstill::new(ms(1000));
-        assert_eq!(still.tick(ms(100), NEVER, true, 1), None);
-        assert_eq!(still.tick(ms(9000), ms(9000), true, 1), None);
-        assert_eq!(still.tick(ms(9900), ms(9000), true, 1), None);
-        assert_eq!(still.tick(ms(10_000), ms(9000), true, 1), Some(ms(1000)));
+    fn stall_detector_ignores_local_stalls() {
+        let mut detector = StallDetector::new(ms(1000));
+        assert_eq!(detector.tick(ms(100), NEVER, true, 1), None);
+        assert_eq!(detector.tick(ms(9000), ms(9000), true, 1), None);
+        assert_eq!(detector.tick(ms(9900), ms(9000), true, 1), None);
+        assert_eq!(detector.tick(ms(10_000), ms(9000), true, 1), Some(ms(1000)));
     }
 
     #[test]
-    fn what_was_done_begins_anew() {
-        let mut still = Standstill::new(ms(1000));
-        assert_eq!(still.tick(ms(0), NEVER, true, 1), None);
-        assert_eq!(still.tick(ms(900), NEVER, false, 1), None);
-        assert_eq!(still.tick(ms(1100), NEVER, true, 1), None);
-        assert_eq!(still.tick(ms(2000), NEVER, true, 1), None);
-        assert_eq!(still.tick(ms(2100), NEVER, true, 1), Some(ms(1000)));
+    fn idle_period_resets_the_stall_timer() {
+        let mut detector = StallDetector::new(ms(1000));
+        assert_eq!(detector.tick(ms(0), NEVER, true, 1), None);
+        assert_eq!(detector.tick(ms(900), NEVER, false, 1), None);
+        assert_eq!(detector.tick(ms(1100), NEVER, true, 1), None);
+        assert_eq!(detector.tick(ms(2000), NEVER, true, 1), None);
+        assert_eq!(detector.tick(ms(2100), NEVER, true, 1), Some(ms(1000)));
     }
 }

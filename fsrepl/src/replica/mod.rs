@@ -1,5 +1,5 @@
-//! The ordered connection of a pair: [`primary`] numbers, sends and completes operations, [`secondary`]
-//! applies and acknowledges them.
+//! The ordered replication connection. [`primary`] assigns sequence numbers, sends operations and
+//! completes requests. [`secondary`] applies and acknowledges the operations.
 
 mod in_flight;
 pub mod keepalive;
@@ -24,91 +24,97 @@ impl ResyncStream for Arc<Primary> {
         Primary::push(self, op, flush)
     }
 
-    fn push_out(&self) -> bool {
-        Primary::push_out(self)
+    fn flush_pending(&self) -> bool {
+        Primary::flush_queue(self)
     }
 
-    fn given(&self) -> Seq {
-        Primary::given(self)
+    fn last_seq(&self) -> Seq {
+        Primary::last_session_seq(self)
     }
 
     fn wait_applied(&self, seq: Seq) -> bool {
         Primary::wait_applied(self, seq)
     }
 
-    fn runs(&self, epoch: u32) -> bool {
+    fn is_session_active(&self, epoch: u32) -> bool {
         self.mode() == Mode::Syncing(epoch)
     }
 }
 
-// What two nodes tell each other before the first operation.
+// The messages that two nodes exchange before the first operation.
 
-/// Connector to acceptor.
+/// The first message from the connecting node to the accepting node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Hello {
-    /// The ordered connection: a primary wants to replicate.
+    /// Opens the ordered connection, with which a primary requests replication.
     Ordered {
-        /// Of this attempt; the bulk connection names it too.
+        /// Identifies this connection attempt. The bulk connection carries the same value.
         session: Uuid,
-        /// Who the primary is.
+        /// The primary's identity.
         #[serde(with = "crate::identity::flags::on_wire")]
         sender: Box<Identity>,
-        /// Of this run of the primary: ids that it gave earlier and nobody noted durably may be given again.
+        /// Identifies this run of the primary. Object IDs from an earlier run that were not
+        /// recorded durably may be assigned again.
         incarnation: Uuid,
-        /// Objects with higher ids may differ in everything.
-        floor: ObjectId,
-        /// Its machine went down while the pair was in sync.
+        /// The ID high-water mark. Objects with higher IDs are entirely dirty.
+        #[serde(rename = "floor")]
+        id_high_water: ObjectId,
+        /// True if the primary's host crashed while the pair was in sync.
         lost_power: bool,
-        /// What stays local.
+        /// The patterns of names that are not replicated.
         exclude: Vec<String>,
-        /// Silence after which each side counts the other as lost, in milliseconds.
+        /// The time without traffic after which each side considers the other lost, in
+        /// milliseconds.
         timeout_ms: u64,
         /// A summary of the primary's activity log: the objects that the resync may overwrite.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         dirty: Vec<(u64, u64)>,
     },
-    /// The bulk connection of that session.
+    /// Opens the bulk connection of the given session.
     Bulk { session: Uuid },
 }
 
-/// Acceptor to connector, when it agrees.
+/// The accepting node's response when it admits the primary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Why, in the operator's words.
+    /// The reason for the decision, for the operator.
     pub reason: String,
-    /// The same, stable.
+    /// The stable reason code.
     pub code: String,
-    /// What has to be compared.
+    /// The extent of the comparison that the resync must make.
     pub compare: Compare,
-    /// Number of this session: noted there, to be noted by the primary before anything else.
+    /// The session number. The secondary has recorded it, and the primary must record it before
+    /// doing anything else.
     pub session: u64,
-    /// Ids below are taken on this side.
+    /// The secondary's next free object ID. All lower IDs are in use there.
     pub next: ObjectId,
-    /// This side's replica, so that the primary knows it again.
+    /// The ID of the secondary's replica, by which the primary recognises it later.
     #[serde(default)]
     pub node: Uuid,
 }
 
-/// What a resync compares.
+/// The extent of the comparison in a resync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Compare {
-    /// What either side's change tracking names.
+    /// Only the regions that are dirty in either node's activity log.
     Changed,
-    /// Names and attributes of everything; content where size or modification time differ.
+    /// All names and attributes, and the content of files whose size or modification time differs.
     Attributes,
-    /// Everything.
+    /// All names, attributes and content.
     Content,
 }
 
-/// Acceptor to connector, when it does not: travels as the text of the refusal.
+/// The accepting node's response when it rejects the primary. It is sent as the text of the
+/// refusal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    /// In the operator's words.
+    /// The reason, for the operator.
     pub reason: String,
-    /// Stable.
+    /// The stable reason code.
     pub code: String,
-    /// What to do next.
-    pub cure: String,
+    /// The suggested next step.
+    #[serde(rename = "cure")]
+    pub hint: String,
 }
 
 impl Refusal {
@@ -116,12 +122,12 @@ impl Refusal {
         serde_json::to_string(self).unwrap_or_else(|_| self.reason.clone())
     }
 
-    /// From text, whoever wrote it.
+    /// Parses a refusal. Text that is not JSON becomes the reason, with the code `refused`.
     pub fn from_text(text: &str) -> Refusal {
         serde_json::from_str(text).unwrap_or_else(|_| Refusal {
             reason: text.to_owned(),
             code: "refused".into(),
-            cure: String::new(),
+            hint: String::new(),
         })
     }
 }
@@ -130,9 +136,10 @@ impl Refusal {
 mod tests {
     use super::*;
 
-    /// Welcomes with such a number made the primary give one id to all new files.
+    /// Regression test: a `Welcome` with such an ID made the primary assign the same ID to all new
+    /// files.
     #[test]
-    fn a_welcome_with_ids_that_nobody_reaches_is_none() {
+    fn welcome_with_out_of_range_id_is_rejected() {
         let welcome = |next| Welcome {
             reason: String::new(),
             code: String::new(),
@@ -146,16 +153,16 @@ mod tests {
         assert!(
             read(u64::MAX - 1)
                 .unwrap_err()
-                .contains("is the id of no object")
+                .contains("is not a valid object ID")
         );
     }
 
     #[test]
-    fn a_refusal_survives_as_text() {
+    fn refusal_round_trips_through_text() {
         let refusal = Refusal {
             reason: "a \"quoted\" reason".into(),
             code: "busy".into(),
-            cure: "wait".into(),
+            hint: "wait".into(),
         };
         assert_eq!(Refusal::from_text(&refusal.to_text()), refusal);
         assert_eq!(Refusal::from_text("older words").reason, "older words");

@@ -1,186 +1,192 @@
-//! The state machine of the primary's replication, as one table. Pure: what happens is told, what follows is
-//! returned; the shell ([`super::primary`]) does it.
-use crate::transport::Flow;
+//! The primary's replication state machine, as one transition table. It is pure: it maps an event
+//! to an action, which [`super::primary`] performs.
+use crate::transport::TcpSendStats;
 use crate::wire::WireError;
 use serde::{Deserialize, Serialize};
 
-/// When a write is acknowledged to the application.
+/// The point at which a write is acknowledged to the application.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ack {
-    /// When the secondary has applied it in memory; fsync waits for both disks.
+    /// When the secondary has applied it in memory. `fsync` waits for both disks.
     #[default]
     Memory,
     /// When both nodes have it on stable storage.
     Disk,
-    /// When this node has applied it and it is on its way; fsync waits until the file is on both disks and the secondary has
-    /// applied all earlier changes, which it does not flush.
+    /// When this node has applied it and queued it for sending. `fsync` waits until the file is on
+    /// both disks and the secondary has applied all earlier changes, which it does not flush.
     Fsync,
-    /// When this node has applied it, and fsync when it is on this node's disk: the secondary follows within the same bounds, and
-    /// the end of the primary's host may take what was flushed.
+    /// When this node has applied it. `fsync` waits only for the local disk. The replication lag
+    /// has the same bounds as with `Fsync`, and a failure of the primary's host may lose flushed
+    /// data.
     Async,
 }
 
 impl std::str::FromStr for Ack {
     type Err = String;
 
-    fn from_str(word: &str) -> Result<Self, String> {
-        match word {
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
             "memory" => Ok(Ack::Memory),
             "disk" => Ok(Ack::Disk),
             "fsync" => Ok(Ack::Fsync),
             "async" => Ok(Ack::Async),
             _ => Err(format!(
-                "unknown mode `{word}`: use `fsync`, `memory`, `disk` or `async`"
+                "unknown mode `{text}`: use `fsync`, `memory`, `disk` or `async`"
             )),
         }
     }
 }
 
-/// What is done with operations.
+/// The replication mode, which determines how operations are sent and acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Not sent, acknowledged at once.
+    /// Operations are not sent and are acknowledged immediately.
     Alone,
-    /// Sent where the secondary of this sync session knows the object, acknowledged at once.
+    /// A resync with this epoch is running. Operations are sent if their object is already in sync,
+    /// and are acknowledged immediately.
     Syncing(u32),
-    /// Sent, acknowledged when the secondary says so, or ahead of it (`--ack fsync`, `async`).
+    /// Operations are sent, and are acknowledged after the secondary confirms them, or early with
+    /// `--ack fsync` and `async`.
     Mirror,
-    /// The secondary is lost and not yet recorded as outdated: not sent, and acknowledged only as far as may be ahead.
-    Holding,
+    /// The secondary is lost but not yet recorded as outdated. Operations are not sent, and are
+    /// acknowledged only within the write-behind limits.
+    Suspended,
 }
 
-/// What happens to the replication.
+/// An input of the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A secondary has agreed to follow: sync session with this number.
+    /// A secondary has accepted the connection, and the resync with this epoch starts.
     Attached(u32),
-    /// The resync has sent all there is.
+    /// The resync has sent everything.
     Synced,
-    /// The connection is over.
+    /// The connection has closed.
     Lost,
-    /// The loss is recorded durably and the arbiter agrees.
+    /// The loss is recorded durably, and the arbiter has granted degraded mode.
     Granted,
 }
 
-/// What the shell does besides changing the mode.
+/// The side effect of a transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing.
-    Go,
-    /// Keep every operation that waits for the secondary: it is not acknowledged by anybody.
-    Hold,
-    /// Complete what was held.
-    Release,
+    /// No side effect.
+    Continue,
+    /// Suspend all operations that are waiting for the secondary, without acknowledging them.
+    Suspend,
+    /// Complete the suspended operations.
+    Resume,
 }
 
 impl Mode {
-    /// The table. None: this cannot happen in this mode, and changes nothing.
+    /// Returns the next mode and its action, or `None` if `event` is invalid in this mode.
     ///
-    /// | mode | event | next | action | because |
+    /// | mode | event | next | action | rationale |
     /// |---|---|---|---|---|
-    /// | Alone | Attached | Syncing | go | the secondary follows, and differs |
-    /// | Syncing | Synced | Mirror | go | it has all that the application was told of |
-    /// | Syncing | Lost | Alone | go | nobody was promised anything by it |
-    /// | Mirror | Lost | Holding | hold | it may be promoted until it is recorded as outdated |
-    /// | Holding | Granted | Alone | release | now it cannot |
-    pub fn after(self, event: Event) -> Option<(Mode, Action)> {
+    /// | Alone | Attached | Syncing | Continue | the secondary is connected but differs |
+    /// | Syncing | Synced | Mirror | Continue | it has every acknowledged change |
+    /// | Syncing | Lost | Alone | Continue | no acknowledgement depended on it |
+    /// | Mirror | Lost | Suspended | Suspend | it may be promoted until recorded as outdated |
+    /// | Suspended | Granted | Alone | Resume | it can no longer be promoted |
+    pub fn transition(self, event: Event) -> Option<(Mode, Action)> {
         match (self, event) {
-            (Mode::Alone, Event::Attached(session)) => Some((Mode::Syncing(session), Action::Go)),
-            (Mode::Syncing(_), Event::Synced) => Some((Mode::Mirror, Action::Go)),
-            (Mode::Syncing(_), Event::Lost) => Some((Mode::Alone, Action::Go)),
-            (Mode::Mirror, Event::Lost) => Some((Mode::Holding, Action::Hold)),
-            (Mode::Holding, Event::Granted) => Some((Mode::Alone, Action::Release)),
+            (Mode::Alone, Event::Attached(session)) => {
+                Some((Mode::Syncing(session), Action::Continue))
+            }
+            (Mode::Syncing(_), Event::Synced) => Some((Mode::Mirror, Action::Continue)),
+            (Mode::Syncing(_), Event::Lost) => Some((Mode::Alone, Action::Continue)),
+            (Mode::Mirror, Event::Lost) => Some((Mode::Suspended, Action::Suspend)),
+            (Mode::Suspended, Event::Granted) => Some((Mode::Alone, Action::Resume)),
             _ => None,
         }
     }
 }
 
-// How a connection can end, seen from the primary: in the operator's words, and with stable codes.
+// The reasons for which the primary loses a connection, as operator messages with stable codes.
 
-/// In words, and stable.
+/// A human-readable reason and its stable reason code.
 pub type Reason = (String, &'static str);
 
-/// The connection ended: why, and whether the pair was a mirror until then.
+/// The report of a lost connection.
 #[derive(Clone, Debug)]
 pub struct Lost {
-    /// In the operator's words.
+    /// The reason, for the operator.
     pub reason: String,
-    /// Stable.
+    /// The stable reason code.
     pub code: &'static str,
-    /// Operations are held until the loss is recorded.
-    pub holding: bool,
+    /// True if the pair was in sync, so that operations are suspended until the loss is recorded.
+    pub suspended: bool,
 }
 
-/// Code of a loss that the secondary itself announced.
+/// Reason code: the secondary reported its own failure.
 pub const PEER_FAILED: &str = "peer_failed";
-/// Nothing is heard of the secondary.
+/// Reason code: nothing was received from the secondary within the timeout.
 pub const PEER_SILENT: &str = "peer_silent";
-/// The secondary is heard, and does nothing.
-pub const PEER_STILL: &str = "peer_stands_still";
-/// What is sent does not arrive.
-pub const PATH: &str = "path_stalled";
-/// Only what is large does not.
+/// Reason code: the secondary is reachable but makes no progress.
+pub const PEER_STALLED: &str = "peer_stands_still";
+/// Reason code: sent data does not arrive.
+pub const PATH_STALLED: &str = "path_stalled";
+/// Reason code: only large packets do not arrive (an MTU black hole).
 pub const PATH_MTU: &str = "path_mtu";
 
-/// Whether this node has measured the loss itself, at the moment it happened.
-pub fn is_measured(code: &str) -> bool {
-    [PEER_SILENT, PEER_STILL, PATH, PATH_MTU].contains(&code)
+/// Returns true if this node detected the loss by its own measurement, at the time it happened.
+pub fn is_locally_detected(code: &str) -> bool {
+    [PEER_SILENT, PEER_STALLED, PATH_STALLED, PATH_MTU].contains(&code)
 }
 
-/// Large packets to `whom` get lost. Without a figure: it is said again with every attempt.
-pub fn narrow(whom: &str) -> Reason {
+/// Returns the reason for an MTU black hole on the path to `peer`. It contains no measurements,
+/// because it is reported again on every attempt.
+pub fn mtu_black_hole(peer: &str) -> Reason {
     let reason = format!(
-        "large packets to {whom} get lost while small ones arrive: something on the way has a smaller MTU than this node; \
-         compare the MTU of interfaces, switches and tunnels between the nodes"
+        "large packets to {peer} are dropped while small ones arrive: a device on the path has a smaller MTU than this node; compare the MTU of interfaces, switches and tunnels between the nodes"
     );
     (reason, PATH_MTU)
 }
 
-/// Why a connection whose outgoing bytes are in this state ended or has to, if they are the reason. `small`: the secondary has
-/// told that small packets arrive, when so many bytes had arrived as now.
-pub fn of_path(flow: Flow, small: Option<u64>) -> Option<Reason> {
-    if !flow.on_way || flow.repeated == 0 {
+/// Returns a network path problem if the TCP statistics show one. `mtu_stall_at` is the number of
+/// bytes that TCP had acknowledged when the secondary reported that only small packets arrive.
+pub fn diagnose_path(flow: TcpSendStats, mtu_stall_at: Option<u64>) -> Option<Reason> {
+    if !flow.has_unacked || flow.retransmits == 0 {
         return None;
     }
-    if small == Some(flow.arrived) {
-        return Some(narrow("the secondary"));
+    if mtu_stall_at == Some(flow.bytes_acked) {
+        return Some(mtu_black_hole("the secondary"));
     }
-    // Once can be chance, at the moment of another end.
-    (flow.repeated > 1).then(|| {
+    // A single retransmission can be a coincidence when the connection fails for another reason.
+    (flow.retransmits > 1).then(|| {
         (
-            "the secondary is heard, but what is sent to it does not arrive".into(),
-            PATH,
+            "the secondary is reachable, but data sent to it does not arrive".into(),
+            PATH_STALLED,
         )
     })
 }
 
-/// Why reading ended.
-pub(super) enum Stop {
+/// The reason why reading acknowledgements stopped.
+pub(super) enum ReadError {
     Wire(WireError),
-    Garbled(String),
-    Told(String),
+    Protocol(String),
+    PeerFailed(String),
 }
 
-impl From<WireError> for Stop {
-    fn from(why: WireError) -> Stop {
-        Stop::Wire(why)
+impl From<WireError> for ReadError {
+    fn from(err: WireError) -> ReadError {
+        ReadError::Wire(err)
     }
 }
 
-impl Stop {
-    pub(super) fn words(self) -> Reason {
+impl ReadError {
+    pub(super) fn into_reason(self) -> Reason {
         match self {
-            Stop::Wire(WireError::Closed | WireError::Truncated) => {
+            ReadError::Wire(WireError::Closed | WireError::Truncated) => {
                 ("the secondary closed the connection".into(), "peer_closed")
             }
-            Stop::Wire(err @ WireError::Io(_)) => (err.to_string(), "connection_lost"),
-            Stop::Wire(err) => (format!("the connection failed: {err}"), "connection_lost"),
-            Stop::Garbled(why) => (
-                format!("the secondary sent something that makes no sense: {why}"),
+            ReadError::Wire(err @ WireError::Io(_)) => (err.to_string(), "connection_lost"),
+            ReadError::Wire(err) => (format!("the connection failed: {err}"), "connection_lost"),
+            ReadError::Protocol(reason_text) => (
+                format!("invalid message from the secondary: {reason_text}"),
                 "protocol",
             ),
-            Stop::Told(reason) => (reason, PEER_FAILED),
+            ReadError::PeerFailed(reason) => (reason, PEER_FAILED),
         }
     }
 }
@@ -189,7 +195,7 @@ impl Stop {
 mod tests {
     use super::*;
 
-    const MODES: [Mode; 4] = [Mode::Alone, Mode::Syncing(7), Mode::Mirror, Mode::Holding];
+    const MODES: [Mode; 4] = [Mode::Alone, Mode::Syncing(7), Mode::Mirror, Mode::Suspended];
     const EVENTS: [Event; 4] = [
         Event::Attached(8),
         Event::Synced,
@@ -198,22 +204,26 @@ mod tests {
     ];
 
     #[test]
-    fn a_mirror_is_never_left_without_holding_first() {
+    fn leaving_mirror_mode_always_suspends() {
         for event in EVENTS {
-            if let Some((next, action)) = Mode::Mirror.after(event) {
-                assert_eq!((next, action), (Mode::Holding, Action::Hold), "{event:?}");
+            if let Some((next, action)) = Mode::Mirror.transition(event) {
+                assert_eq!(
+                    (next, action),
+                    (Mode::Suspended, Action::Suspend),
+                    "{event:?}"
+                );
             }
         }
     }
 
     #[test]
-    fn only_a_grant_releases_what_is_held() {
+    fn only_a_grant_resumes_suspended_operations() {
         for mode in MODES {
             for event in EVENTS {
-                let released = matches!(mode.after(event), Some((_, Action::Release)));
+                let released = matches!(mode.transition(event), Some((_, Action::Resume)));
                 assert_eq!(
                     released,
-                    mode == Mode::Holding && event == Event::Granted,
+                    mode == Mode::Suspended && event == Event::Granted,
                     "{mode:?} {event:?}"
                 );
             }
@@ -221,10 +231,10 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_begins_only_at_the_end_of_a_resync() {
+    fn mirror_mode_begins_only_after_a_resync() {
         for mode in MODES {
             for event in EVENTS {
-                let mirrors = matches!(mode.after(event), Some((Mode::Mirror, _)));
+                let mirrors = matches!(mode.transition(event), Some((Mode::Mirror, _)));
                 assert_eq!(
                     mirrors,
                     matches!(mode, Mode::Syncing(_)) && event == Event::Synced,
@@ -235,31 +245,35 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_names_the_mtu_only_when_small_packets_arrive() {
-        let flow = |on_way, repeated| Flow {
-            arrived: 500,
-            on_way,
-            repeated,
+    fn mtu_is_reported_only_when_small_packets_arrive() {
+        let flow = |has_unacked, retransmits| TcpSendStats {
+            bytes_acked: 500,
+            has_unacked,
+            retransmits,
         };
-        let code = |flow, small| of_path(flow, small).map(|(_, code)| code);
+        let code = |flow, mtu_stall_at| diagnose_path(flow, mtu_stall_at).map(|(_, code)| code);
         assert_eq!(code(flow(true, 2), Some(500)), Some(PATH_MTU));
         assert_eq!(code(flow(true, 1), Some(500)), Some(PATH_MTU));
         assert_eq!(
             code(flow(true, 2), Some(400)),
-            Some(PATH),
-            "it got on since the secondary said so"
+            Some(PATH_STALLED),
+            "data has arrived since the secondary's report"
         );
-        assert_eq!(code(flow(true, 2), None), Some(PATH));
+        assert_eq!(code(flow(true, 2), None), Some(PATH_STALLED));
         assert_eq!(
             code(flow(true, 1), None),
             None,
-            "a packet lost when the secondary died"
+            "one packet was lost when the secondary died"
         );
         assert_eq!(
             code(flow(true, 0), Some(500)),
             None,
-            "on its way, as always"
+            "data is in flight without retransmissions"
         );
-        assert_eq!(code(flow(false, 0), Some(500)), None, "all of it arrived");
+        assert_eq!(
+            code(flow(false, 0), Some(500)),
+            None,
+            "all data has arrived"
+        );
     }
 }

@@ -10,16 +10,16 @@
 
 mod acknowledge;
 
-use super::in_flight::{InFlight, OnWay, When};
+use super::in_flight::{Backlog, CompletionPoint, InFlight};
 use super::mode::{self, Ack, Action, Event, Reason};
 pub use super::mode::{Lost, Mode};
 use super::write_order::{LOST, WriteOrder};
-use crate::apply::{Done, ReplicationSink};
+use crate::apply::{Completion, ReplicationSink};
 use crate::id::{ObjectId, Seq};
-use crate::limits::{FRAME_PAYLOAD, ORDER_LOOK, STREAM_BATCH};
+use crate::limits::{FRAME_PAYLOAD, STREAM_BATCH, WRITE_ORDER_POLL_INTERVAL};
 use crate::op::{self, Op, kind};
 use crate::transport::{Link, Receiver, SendQueue, TransportStatus};
-use crate::wire::{FrameReader, Header, Sealer, WRITE_ORDER, WireError};
+use crate::wire::{FrameReader, Header, Sealer, WRITE_ORDER_VERSION, WireError};
 use crossbeam::channel::Sender;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::io;
@@ -33,28 +33,31 @@ struct Stream {
     mode: Mode,
     epoch: u32,
     seq: Seq,
-    /// The highest number given when the session began.
-    before: Seq,
+    /// The highest sequence number assigned before the session began.
+    session_start_seq: Seq,
     /// `None` while there is no connection.
     queue: Option<Arc<SendQueue>>,
     sealer: Sealer,
     /// Sealed bytes queued since the last immediate flush.
     unflushed: usize,
-    /// Ends of operations that wait for the arbiter.
-    held: Vec<Done>,
-    /// The loss could not be recorded, or the arbiter refuses: operations end with this.
+    /// The completions of operations that are suspended until the arbiter decides.
+    suspended: Vec<Completion>,
+    /// Set if the loss could not be recorded or the arbiter refused. Suspended operations then fail
+    /// with this error.
     refused: Option<rustix::io::Errno>,
-    /// The numbers of the module's other engines that this session has told.
-    after: Vec<Seq>,
+    /// For each other engine of the module, the last sequence number sent in an AFTER frame in this
+    /// session.
+    sent_dependencies: Vec<Seq>,
 }
 
 impl Stream {
-    /// Follows the table; what cannot happen changes nothing and is a fault of ours.
+    /// Applies `event` to the state machine. An invalid transition is a bug and leaves the mode
+    /// unchanged.
     fn step(&mut self, event: Event) -> Action {
-        let Some((next, action)) = self.mode.after(event) else {
-            tracing::error!(mode = ?self.mode, ?event, "impossible in this mode");
+        let Some((next, action)) = self.mode.transition(event) else {
+            tracing::error!(mode = ?self.mode, ?event, "invalid replication mode transition");
             debug_assert!(false, "{:?} in {:?}", event, self.mode);
-            return Action::Go;
+            return Action::Continue;
         };
         self.mode = next;
         action
@@ -86,7 +89,7 @@ struct Queued {
     queue: Option<Arc<SendQueue>>,
     urgency: Urgency,
     /// The request, if it is acknowledged early.
-    completed: Option<Done>,
+    completed: Option<Completion>,
 }
 
 impl Queued {
@@ -103,181 +106,184 @@ impl Queued {
     }
 }
 
-/// Counters for status.
+/// Metrics for the status report.
 #[derive(Default)]
 pub struct Counters {
-    /// Operations sent.
+    /// The number of operations sent.
     pub operations: AtomicU64,
-    /// Highest number given to one of them.
-    pub given: AtomicU64,
-    /// Bytes sent, sealed.
+    /// The highest sequence number assigned.
+    pub last_seq: AtomicU64,
+    /// The number of bytes sent, after sealing.
     pub bytes: AtomicU64,
     /// Sessions that the secondary ended with an error.
     pub secondary_failures: AtomicU64,
 }
 
-/// Replication of one module, seen from the node where the application runs.
+/// The primary's replication state for one directory.
 pub struct Primary {
     stream: Mutex<Stream>,
     /// The thread that reads the acknowledgements of the latest connection.
     ack_thread: Mutex<Option<JoinHandle<()>>>,
-    in_flight: Mutex<InFlight<Done>>,
+    in_flight: Mutex<InFlight<Completion>>,
     /// Notified after acknowledgements and after a loss. Used with `in_flight`.
     progress_made: Condvar,
     acked: AtomicU64,
-    heard: AtomicU64,
-    sent: AtomicU64,
+    last_received: AtomicU64,
+    last_sent: AtomicU64,
     connection: Mutex<Connection>,
     /// TCP bytes acknowledged, plus 1, when an MTU black hole was suspected; 0 if none is.
     mtu_stall_at: AtomicU64,
     losses: Sender<Lost>,
-    /// This node may no longer serve.
+    /// True if this node is fenced and must fail all operations.
     fenced: AtomicBool,
     start: Instant,
     ack: Ack,
-    /// Changes are answered before the secondary has them, and at most flushes wait: with [`Ack::Fsync`] and [`Ack::Async`], until
-    /// this node leaves.
-    ahead: AtomicBool,
+    /// True if changes are acknowledged before the secondary has them, so that at most flushes
+    /// wait. Set for [`Ack::Fsync`] and [`Ack::Async`] until this node begins to shut down.
+    write_behind: AtomicBool,
     write_order: WriteOrder,
-    /// The secondary would not keep that order: nothing is answered ahead of it.
-    unordered: AtomicBool,
-    /// Requests that are held up by the stream.
-    held_up: AtomicUsize,
-    /// Figures.
+    /// True if the secondary's protocol version cannot preserve the order across directories.
+    /// Write-behind is then disabled.
+    peer_lacks_write_order: AtomicBool,
+    /// The number of requests that are blocked by the stream.
+    blocked_requests: AtomicUsize,
+    /// The replication metrics.
     pub counters: Counters,
 }
 
 impl Primary {
-    /// Starts alone. Losses of the peer go to `losses`.
+    /// Creates a primary in [`Mode::Alone`]. Connection losses are reported to `losses`.
     pub fn new(ack: Ack, write_order: WriteOrder, losses: Sender<Lost>) -> Primary {
         Primary {
             stream: Mutex::new(Stream {
                 mode: Mode::Alone,
                 epoch: 0,
                 seq: 0,
-                before: 0,
+                session_start_seq: 0,
                 queue: None,
                 sealer: Sealer::insecure(),
                 unflushed: 0,
-                held: Vec::new(),
+                suspended: Vec::new(),
                 refused: None,
-                after: Vec::new(),
+                sent_dependencies: Vec::new(),
             }),
             ack_thread: Mutex::new(None),
             in_flight: Mutex::default(),
             progress_made: Condvar::new(),
             acked: AtomicU64::new(0),
-            heard: AtomicU64::new(0),
-            sent: AtomicU64::new(0),
+            last_received: AtomicU64::new(0),
+            last_sent: AtomicU64::new(0),
             connection: Mutex::default(),
             mtu_stall_at: AtomicU64::new(0),
             losses,
             fenced: AtomicBool::new(false),
             start: Instant::now(),
             ack,
-            ahead: AtomicBool::new(matches!(ack, Ack::Fsync | Ack::Async)),
+            write_behind: AtomicBool::new(matches!(ack, Ack::Fsync | Ack::Async)),
             write_order,
-            unordered: AtomicBool::new(false),
-            held_up: AtomicUsize::new(0),
+            peer_lacks_write_order: AtomicBool::new(false),
+            blocked_requests: AtomicUsize::new(0),
             counters: Counters::default(),
         }
     }
 
-    /// Milliseconds of this replication's own clock.
+    /// Returns the time since this primary was created.
     pub fn now(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// When the peer was heard last, and when something was sent last.
-    pub fn heard_and_sent(&self) -> (Duration, Duration) {
+    /// Returns the times of the last receive and the last send.
+    pub fn last_received_and_sent(&self) -> (Duration, Duration) {
         (
-            Duration::from_micros(self.heard.load(SeqCst)),
-            Duration::from_micros(self.sent.load(SeqCst)),
+            Duration::from_micros(self.last_received.load(SeqCst)),
+            Duration::from_micros(self.last_sent.load(SeqCst)),
         )
     }
 
-    fn clock(&self) -> u64 {
+    fn now_micros(&self) -> u64 {
         self.start.elapsed().as_micros() as u64
     }
 
-    /// Highest number given, highest number acknowledged. Waits for nobody.
+    /// Returns the highest assigned and the highest acknowledged sequence number. Does not block.
     pub fn progress(&self) -> (Seq, Seq) {
-        (self.counters.given.load(SeqCst), self.acked.load(SeqCst))
+        (self.counters.last_seq.load(SeqCst), self.acked.load(SeqCst))
     }
 
-    /// Highest number given in the present session, 0 if none was.
-    pub fn given(&self) -> Seq {
+    /// Returns the highest sequence number assigned in the current session, or 0 if there is none.
+    pub fn last_session_seq(&self) -> Seq {
         let stream = self.stream.lock();
-        if stream.seq == stream.before {
+        if stream.seq == stream.session_start_seq {
             0
         } else {
             stream.seq
         }
     }
 
-    /// The flush that the secondary has not finished for longest.
+    /// Returns the oldest flush that the secondary has not completed.
     pub fn oldest_flush(&self) -> Option<Seq> {
         self.in_flight.lock().oldest_stable()
     }
 
-    /// Highest number acknowledged. Waits for nobody.
+    /// Returns the highest acknowledged sequence number. Does not block.
     pub fn acknowledged(&self) -> Seq {
         self.acked.load(SeqCst)
     }
 
-    /// What the secondary has not acknowledged, and for how long.
-    pub fn on_way(&self) -> (OnWay, Duration) {
-        let way = self.in_flight.lock().on_way();
+    /// Returns the unacknowledged operations and the age of the oldest one.
+    pub fn backlog(&self) -> (Backlog, Duration) {
+        let pending = self.in_flight.lock().backlog();
         (
-            way,
-            way.since
+            pending,
+            pending
+                .since
                 .map_or(Duration::ZERO, |since| self.now().saturating_sub(since)),
         )
     }
 
-    /// Whether changes that could be answered ahead have had to wait for the secondary for a while.
+    /// Returns true if write-behind has been throttled by the secondary for longer than a burst.
     pub fn is_congested(&self) -> bool {
-        self.ahead.load(SeqCst) && self.in_flight.lock().is_congested(self.now())
+        self.write_behind.load(SeqCst) && self.in_flight.lock().is_congested(self.now())
     }
 
-    /// Whether more than `applied` was given to the secondary. Waits for nobody.
+    /// Returns true if operations after `applied` have been submitted. Does not block.
     pub fn is_behind(&self, applied: Seq) -> bool {
-        applied < self.counters.given.load(SeqCst)
+        applied < self.counters.last_seq.load(SeqCst)
     }
 
-    /// Whether a request cannot go on because of what is being sent. Waits for nobody.
-    pub fn holds_up(&self) -> bool {
-        self.held_up.load(SeqCst) > 0
+    /// Returns true if a request is blocked by the stream. Does not block.
+    pub fn has_blocked_requests(&self) -> bool {
+        self.blocked_requests.load(SeqCst) > 0
     }
 
-    /// The stream for a request, which is counted while it waits.
-    fn enter(&self) -> MutexGuard<'_, Stream> {
+    /// Locks the stream for a request, which counts as blocked while it waits.
+    fn lock_stream_for_request(&self) -> MutexGuard<'_, Stream> {
         self.stream
             .try_lock()
-            .unwrap_or_else(|| self.holding_up(|| self.stream.lock()))
+            .unwrap_or_else(|| self.count_as_blocked(|| self.stream.lock()))
     }
 
-    fn holding_up<T>(&self, wait: impl FnOnce() -> T) -> T {
-        self.held_up.fetch_add(1, SeqCst);
+    fn count_as_blocked<T>(&self, wait: impl FnOnce() -> T) -> T {
+        self.blocked_requests.fetch_add(1, SeqCst);
         let outcome = wait();
-        self.held_up.fetch_sub(1, SeqCst);
+        self.blocked_requests.fetch_sub(1, SeqCst);
         outcome
     }
 
-    /// The session whose connection is up, if one is.
-    pub fn attached(&self) -> Option<u32> {
+    /// Returns the epoch of the connected session, or `None` without a connection.
+    pub fn attached_epoch(&self) -> Option<u32> {
         let stream = self.stream.lock();
         stream.queue.as_ref().map(|_| stream.epoch)
     }
 
-    /// Whether the connection of session `epoch` is up, as far as can be seen without waiting for the stream.
-    pub fn try_attached(&self, epoch: u32) -> bool {
+    /// Returns false if session `epoch` is known to be disconnected. Does not block, and returns
+    /// true if the stream lock is busy.
+    pub fn may_be_attached(&self, epoch: u32) -> bool {
         self.stream
             .try_lock()
             .is_none_or(|stream| stream.queue.is_some() && stream.epoch == epoch)
     }
 
-    /// Whether a connection is up. Waits for nobody.
+    /// Returns true if a connection is up. Does not block.
     pub fn is_connected(&self) -> bool {
         self.connection.lock().queue.is_some()
     }
@@ -288,7 +294,7 @@ impl Primary {
         Some(connection.queue.as_ref()?.link().transport())
     }
 
-    /// What is done with operations now.
+    /// Returns the current replication mode.
     pub fn mode(&self) -> Mode {
         self.stream.lock().mode
     }
@@ -319,18 +325,18 @@ impl Primary {
             close_reason: None,
         };
         stream.step(Event::Attached(epoch));
-        (stream.epoch, stream.before) = (epoch, stream.seq);
+        (stream.epoch, stream.session_start_seq) = (epoch, stream.seq);
         (stream.queue, stream.sealer) = (Some(queue.clone()), sealer);
-        stream.after = self.write_order.others().map(|_| 0).collect();
-        self.unordered.store(
-            self.write_order.is_shared() && version < WRITE_ORDER,
+        stream.sent_dependencies = self.write_order.others().map(|_| 0).collect();
+        self.peer_lacks_write_order.store(
+            self.write_order.is_shared() && version < WRITE_ORDER_VERSION,
             SeqCst,
         );
         stream.unflushed = 0;
-        self.in_flight.lock().forget();
-        let now = self.clock();
-        self.heard.store(now, SeqCst);
-        self.sent.store(now, SeqCst);
+        self.in_flight.lock().clear_backlog();
+        let now = self.now_micros();
+        self.last_received.store(now, SeqCst);
+        self.last_sent.store(now, SeqCst);
         self.acked.store(stream.seq, SeqCst);
         let primary = self.clone();
         let spawned = std::thread::Builder::new()
@@ -340,7 +346,7 @@ impl Primary {
             Ok(thread) => *ack_thread = Some(thread),
             Err(err) => {
                 let reason = format!("cannot start the acknowledgement thread: {err}");
-                self.lose(&mut stream, (reason, "internal"));
+                self.handle_loss(&mut stream, (reason, "internal"));
             }
         }
         Ok(())
@@ -350,12 +356,12 @@ impl Primary {
     pub fn drop_peer(&self, reason: impl Into<String>, code: &'static str) {
         let queue = self.connection.lock().queue.clone();
         if let Some(queue) = queue {
-            self.hang_up(&queue, (reason.into(), code));
+            self.close_connection(&queue, (reason.into(), code));
         }
     }
 
     /// Closes the connection of `queue`. Has no effect on a later connection.
-    fn hang_up(&self, queue: &Arc<SendQueue>, reason: Reason) {
+    fn close_connection(&self, queue: &Arc<SendQueue>, reason: Reason) {
         let is_current = |current: &Option<Arc<SendQueue>>| {
             current
                 .as_ref()
@@ -370,86 +376,91 @@ impl Primary {
         queue.close();
         let mut stream = self.stream.lock();
         if is_current(&stream.queue) {
-            self.lose(&mut stream, reason);
+            self.handle_loss(&mut stream, reason);
         }
     }
 
     /// Returns a network path problem if TCP shows that sent data did not arrive, else `reason`.
-    pub fn explain(&self, link: &Link, reason: Reason) -> Reason {
+    pub fn refine_reason(&self, link: &Link, reason: Reason) -> Reason {
         let mtu_stall_at = self.mtu_stall_at.load(SeqCst).checked_sub(1);
-        link.flow()
-            .and_then(|flow| mode::of_path(flow, mtu_stall_at))
+        link.send_stats()
+            .and_then(|flow| mode::diagnose_path(flow, mtu_stall_at))
             .unwrap_or(reason)
     }
 
     /// Detaches the current connection and reports the loss. A reason that was recorded earlier
     /// takes precedence over `reason`.
-    fn lose(&self, stream: &mut Stream, reason: Reason) {
+    fn handle_loss(&self, stream: &mut Stream, reason: Reason) {
         let Some(queue) = stream.queue.take() else {
             return;
         };
         queue.close();
         let earlier = std::mem::take(&mut *self.connection.lock()).close_reason;
         let (reason, code) = earlier.unwrap_or(reason);
-        let holding = stream.step(Event::Lost) == Action::Hold;
-        self.write_order.hold(holding);
-        if holding {
+        let is_suspended = stream.step(Event::Lost) == Action::Suspend;
+        self.write_order.set_suspended(is_suspended);
+        if is_suspended {
             // Early acknowledgements stay counted, so the same bound applies until the arbiter
             // decides.
-            stream.held.extend(self.in_flight.lock().drain());
+            stream.suspended.extend(self.in_flight.lock().drain());
         } else {
-            self.in_flight.lock().forget();
+            self.in_flight.lock().clear_backlog();
         }
         self.progress_made.notify_all();
         // The supervisor's receiver is dropped only when the engine exits.
         let _ = self.losses.send(Lost {
             reason,
             code,
-            holding,
+            suspended: is_suspended,
         });
     }
 
-    /// The loss is recorded durably and the arbiter has `granted` it, or the engine ends: complete what waited.
-    pub fn release(&self, granted: bool) {
-        let held = {
+    /// Completes the suspended operations successfully. Call this when the loss is durably recorded
+    /// and the arbiter has `granted` degraded mode, or when the engine exits.
+    pub fn resume(&self, granted: bool) {
+        let suspended = {
             let mut stream = self.stream.lock();
             stream.step(Event::Granted);
-            self.write_order.hold(!granted);
-            self.in_flight.lock().forget();
-            std::mem::take(&mut stream.held)
+            self.write_order.set_suspended(!granted);
+            self.in_flight.lock().clear_backlog();
+            std::mem::take(&mut stream.suspended)
         };
-        for done in held {
+        for done in suspended {
             done(Ok(()));
         }
     }
 
-    /// Ends every held and future-held operation with an error: this node may not go on.
-    pub fn refuse(&self, why: rustix::io::Errno) {
-        let held = {
+    /// Fails all current and future suspended operations with `err`, because this node may not
+    /// continue degraded.
+    pub fn fail_suspended(&self, err: rustix::io::Errno) {
+        let suspended = {
             let mut stream = self.stream.lock();
-            stream.refused = Some(why);
-            std::mem::take(&mut stream.held)
+            stream.refused = Some(err);
+            std::mem::take(&mut stream.suspended)
         };
-        for done in held {
-            done(Err(why));
+        for done in suspended {
+            done(Err(err));
         }
     }
 
-    /// From now on every operation ends with an error, whatever the mode.
-    pub fn fence(&self, why: rustix::io::Errno) {
+    /// Fences this node: all further operations fail, regardless of the mode.
+    pub fn fence(&self, err: rustix::io::Errno) {
         self.fenced.store(true, SeqCst);
-        self.refuse(why);
+        self.fail_suspended(err);
     }
 
-    /// From now on changes are answered when the secondary has them; waits, at most `patience`, until it has all that was
-    /// answered before, or is recorded as outdated. False if it may be asked to lead and lacks something.
-    pub fn settle(&self, patience: Duration) -> bool {
-        if !self.ahead.swap(false, SeqCst) {
+    /// Disables write-behind and waits up to `timeout` until the secondary has all changes that
+    /// were acknowledged early, or is recorded as outdated.
+    ///
+    /// Returns false if the secondary could still be promoted while it lacks acknowledged changes.
+    pub fn drain_write_behind(&self, timeout: Duration) -> bool {
+        if !self.write_behind.swap(false, SeqCst) {
             return true;
         }
-        // Whoever was answered before has sent what he changed, or is about to, under this lock.
+        // Every request that was acknowledged early has queued its operation, or is doing so under
+        // this lock.
         let last = self.stream.lock().seq;
-        let until = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             let (mode, refused) = {
                 let stream = self.stream.lock();
@@ -457,44 +468,60 @@ impl Primary {
             };
             match mode {
                 Mode::Alone | Mode::Syncing(_) => return true,
-                // The other directories' too: if they lose the secondary, it takes this engine to go on without it.
+                // Wait for the other directories too. If they lose the secondary, this engine is
+                // needed for the module to continue degraded.
                 Mode::Mirror
                     if self.acked.load(SeqCst) >= last
-                        && self.write_order.others().all(|(_, ahead)| ahead == 0) =>
+                        && self.write_order.others().all(|(_, early)| early == 0) =>
                 {
                     return true;
                 }
-                Mode::Mirror | Mode::Holding if refused || Instant::now() >= until => return false,
-                Mode::Mirror => drop(self.push_out()),
-                Mode::Holding => {}
+                Mode::Mirror | Mode::Suspended if refused || Instant::now() >= deadline => {
+                    return false;
+                }
+                Mode::Mirror => drop(self.flush_queue()),
+                Mode::Suspended => {}
             }
             // The arbiter and the module's other engines do not notify, hence the timeout.
             self.progress_made
-                .wait_for(&mut self.in_flight.lock(), ORDER_LOOK);
+                .wait_for(&mut self.in_flight.lock(), WRITE_ORDER_POLL_INTERVAL);
         }
     }
 
-    /// The last step of a resync: if `quiet` still says that nothing is left to sync, every later operation is
-    /// mirrored. `done` ends when the secondary has recorded that it is up to date. False if something was left.
-    pub fn complete(&self, op: &Op<'_>, quiet: impl FnOnce() -> bool, done: Done) -> bool {
-        // A short resync may be over before all engines have heard that the module goes on: its last word would end it.
-        if self.ahead.load(SeqCst) && self.write_order.another_holds() {
-            std::thread::sleep(ORDER_LOOK);
+    /// Finishes a resync. If `is_done` confirms that nothing is left to resynchronise, the mode
+    /// becomes [`Mode::Mirror`] atomically, and `done` runs once the secondary has recorded that it
+    /// is up to date.
+    ///
+    /// Returns false if the resync cannot finish yet.
+    pub fn finish_resync(
+        &self,
+        op: &Op<'_>,
+        is_done: impl FnOnce() -> bool,
+        done: Completion,
+    ) -> bool {
+        // A short resync can finish before all engines of the module have resumed. Its final
+        // operation would then depend on lost changes and end the session.
+        if self.write_behind.load(SeqCst) && self.write_order.is_any_other_suspended() {
+            std::thread::sleep(WRITE_ORDER_POLL_INTERVAL);
             return false;
         }
         let mut stream = self.stream.lock();
-        if !matches!(stream.mode, Mode::Syncing(_)) || !quiet() {
+        if !matches!(stream.mode, Mode::Syncing(_)) || !is_done() {
             return false;
         }
         stream.step(Event::Synced);
         let queued = self.enqueue(&mut stream, op, Some(done), Urgency::Now);
         drop(stream);
-        debug_assert!(queued.completed.is_none(), "waits for the secondary's disk");
+        debug_assert!(
+            queued.completed.is_none(),
+            "must wait for the secondary's flush"
+        );
         queued.dispatch();
         true
     }
 
-    /// Sends an operation of the resync itself, acknowledged by number only. None when the connection is gone.
+    /// Sends an operation of the resync itself, which has no completion callback. Returns its
+    /// sequence number, or `None` if the connection is closed.
     pub fn push(&self, op: &Op<'_>, flush: bool) -> Option<Seq> {
         let mut stream = self.stream.lock();
         stream.queue.as_ref()?;
@@ -506,18 +533,20 @@ impl Primary {
         seq
     }
 
-    /// Asks the secondary to have everything up to here on stable storage ([`kind::SYNC_ALL`], [`kind::LEAVE`]);
-    /// with the ids up to `floor`, as checkpoint `number` if it is one (else 0); the answer goes to `answer`, at once
-    /// where the pair is no mirror.
-    pub fn request(
+    /// Requests that the secondary flush everything sent so far ([`kind::SYNC_ALL`] or
+    /// [`kind::LEAVE`]), including object IDs up to `high_water`. `checkpoint` is the checkpoint
+    /// number, or 0 if this is not a checkpoint.
+    ///
+    /// The result is sent to `reply`, immediately if the pair is not in sync.
+    pub fn request_flush(
         &self,
         kind: u8,
-        (floor, number): (ObjectId, u32),
-        answer: Sender<crate::sys::Sys<()>>,
+        (high_water, checkpoint): (ObjectId, u32),
+        reply: Sender<crate::sys::Sys<()>>,
     ) {
-        let done: Done = Box::new(move |result| {
-            // Nobody waits any more: nothing to tell.
-            let _ = answer.try_send(result);
+        let done: Completion = Box::new(move |result| {
+            // The requester may have stopped waiting.
+            let _ = reply.try_send(result);
         });
         let mut stream = self.stream.lock();
         if stream.mode != Mode::Mirror {
@@ -526,18 +555,21 @@ impl Primary {
         }
         let op = Op {
             flags: op::STABLE,
-            offset: floor.0,
-            aux: number,
+            offset: high_water.0,
+            aux: checkpoint,
             ..Op::new(kind, ObjectId::ROOT)
         };
         let queued = self.enqueue(&mut stream, &op, Some(done), Urgency::Now);
         drop(stream);
-        debug_assert!(queued.completed.is_none(), "waits for the secondary's disk");
+        debug_assert!(
+            queued.completed.is_none(),
+            "must wait for the secondary's flush"
+        );
         queued.dispatch();
     }
 
     /// Flushes the send queue. Returns false if there is no connection.
-    pub fn push_out(&self) -> bool {
+    pub fn flush_queue(&self) -> bool {
         let queue = self.connection.lock().queue.clone();
         queue.inspect(|queue| queue.flush()).is_some()
     }
@@ -554,22 +586,22 @@ impl Primary {
         let mut ping = Header::new(kind::PING);
         if self.append(&mut stream, &mut ping, &[], &[]).is_ok() {
             drop(stream);
-            self.sent.store(self.clock(), SeqCst);
+            self.last_sent.store(self.now_micros(), SeqCst);
             queue.flush();
         }
     }
 
-    /// What ends an operation like this one, in a mirror.
-    fn when(&self, op: &Op<'_>) -> When {
-        // What the engine asks of the secondary's disk, and no application does.
-        let own = matches!(op.kind, kind::SYNC_ALL | kind::LEAVE | kind::SYNC_DONE);
-        let ahead = self.ahead.load(SeqCst) && !self.unordered.load(SeqCst);
+    /// Returns the point at which `op` completes while the pair is in sync.
+    fn completion_point(&self, op: &Op<'_>) -> CompletionPoint {
+        // These flushes are requested by the engine, never by an application.
+        let is_engine_flush = matches!(op.kind, kind::SYNC_ALL | kind::LEAVE | kind::SYNC_DONE);
+        let early = self.write_behind.load(SeqCst) && !self.peer_lacks_write_order.load(SeqCst);
         match self.ack {
-            Ack::Async if ahead && !own => When::Ordered,
-            _ if op.flags & op::STABLE != 0 => When::Stable,
-            Ack::Disk => When::Stable,
-            Ack::Fsync if ahead => When::Ordered,
-            Ack::Memory | Ack::Fsync | Ack::Async => When::Applied,
+            Ack::Async if early && !is_engine_flush => CompletionPoint::Ordered,
+            _ if op.flags & op::STABLE != 0 => CompletionPoint::Stable,
+            Ack::Disk => CompletionPoint::Stable,
+            Ack::Fsync if early => CompletionPoint::Ordered,
+            Ack::Memory | Ack::Fsync | Ack::Async => CompletionPoint::Applied,
         }
     }
 
@@ -580,41 +612,46 @@ impl Primary {
         &self,
         stream: &mut Stream,
         op: &Op<'_>,
-        done: Option<Done>,
+        done: Option<Completion>,
         mut urgency: Urgency,
     ) -> Queued {
         stream.seq += 1;
         let seq = stream.seq;
-        self.counters.given.store(seq, SeqCst);
+        self.counters.last_seq.store(seq, SeqCst);
         tracing::trace!(seq, kind = op.kind, "sent");
-        let (mut flags, mut complete) = (op.flags, None);
+        let (mut flags, mut early_completion) = (op.flags, None);
         let now = self.now();
-        let dependencies_sealed = self.seal_after(stream, op);
+        let dependencies_sealed = self.seal_dependencies(stream, op);
         {
             let mut in_flight = self.in_flight.lock();
-            in_flight.note(seq, op.size(), now);
+            in_flight.record(seq, op.size(), now);
             if let Some(done) = done {
-                let when = self.when(op);
-                if when == When::Ordered {
+                let point = self.completion_point(op);
+                if point == CompletionPoint::Ordered {
                     self.write_order.publish(seq);
                 }
-                flags |= if when == When::Stable { op::STABLE } else { 0 };
-                complete = in_flight.enter(seq, when, done, now);
-                // A flush is acknowledged when it is done, whoever waits.
-                flags |= if complete.is_some() && flags & op::STABLE == 0 {
-                    op::AHEAD
+                flags |= if point == CompletionPoint::Stable {
+                    op::STABLE
+                } else {
+                    0
+                };
+                early_completion = in_flight.register_completion(seq, point, done, now);
+                // The secondary always acknowledges a flush when it completes, even if no request
+                // waits for it.
+                flags |= if early_completion.is_some() && flags & op::STABLE == 0 {
+                    op::NO_WAITER
                 } else {
                     0
                 };
             }
         }
         // With several directories, another engine's request may depend on this operation.
-        if complete.is_some() && !self.write_order.is_shared() {
+        if early_completion.is_some() && !self.write_order.is_shared() {
             urgency = Urgency::Soon;
         }
         // The operation's position is fixed, and later ones wait for this lock. Replying now lets
         // the application prepare the next large write while this one is sealed.
-        if let Some(done) = complete.take_if(|_| op.payload.len() >= STREAM_BATCH) {
+        if let Some(done) = early_completion.take_if(|_| op.payload.len() >= STREAM_BATCH) {
             done(Ok(()));
         }
         match dependencies_sealed.and_then(|()| self.seal(stream, seq, flags, op)) {
@@ -622,49 +659,59 @@ impl Primary {
             Err(err) => {
                 tracing::error!(%err, kind = op.kind, "cannot seal an operation");
                 let reason = "an operation could not be sent".to_owned();
-                self.lose(stream, (reason, "internal"));
+                self.handle_loss(stream, (reason, "internal"));
             }
         }
         if urgency == Urgency::Now || stream.unflushed >= STREAM_BATCH {
             (urgency, stream.unflushed) = (Urgency::Now, 0);
         }
         if urgency != Urgency::Later {
-            self.sent.store(self.clock(), SeqCst);
+            self.last_sent.store(self.now_micros(), SeqCst);
         }
         Queued {
             queue: stream.queue.clone(),
             urgency,
-            completed: complete,
+            completed: early_completion,
         }
     }
 
-    /// Whether a change is answered although the secondary is lost and nobody has agreed yet: as long as it was when it was there.
-    /// If the other node leads, these are the last changes that it lacks.
-    fn may_go_ahead<'a>(&self, seq: Seq, make: &dyn Fn(Option<u32>) -> Option<Op<'a>>) -> bool {
-        if !self.ahead.load(SeqCst) {
+    /// Returns true if a change may be acknowledged early while the secondary is lost and the
+    /// arbiter has not decided, and adds it to the backlog.
+    ///
+    /// The usual write-behind limits apply. If the peer is promoted, these are the last changes
+    /// that it lacks.
+    fn try_acknowledge_early<'a>(
+        &self,
+        seq: Seq,
+        build_op: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
+    ) -> bool {
+        if !self.write_behind.load(SeqCst) {
             return false;
         }
-        let Some(op) = make(None).filter(|op| self.when(op) == When::Ordered) else {
+        let Some(op) =
+            build_op(None).filter(|op| self.completion_point(op) == CompletionPoint::Ordered)
+        else {
             return false;
         };
         let (mut in_flight, now) = (self.in_flight.lock(), self.now());
-        let room = !in_flight.is_full(now);
-        if room {
+        let has_capacity = !in_flight.is_full(now);
+        if has_capacity {
             self.write_order.publish(LOST);
-            in_flight.note(seq, op.size(), now);
+            in_flight.record(seq, op.size(), now);
         }
-        room
+        has_capacity
     }
 
-    /// Tells the secondary what the module's other engines have answered meanwhile: `op` may depend on it. Half a copy has no order to
-    /// keep, and a checkpoint or a farewell changes nothing.
-    fn seal_after(&self, stream: &mut Stream, op: &Op<'_>) -> Result<(), WireError> {
+    /// Sends AFTER frames for the operations that the module's other engines have acknowledged
+    /// early, because `op` may depend on them. They are unnecessary during a resync, when the copy
+    /// is inconsistent anyway, and for SYNC_ALL and LEAVE, which modify nothing.
+    fn seal_dependencies(&self, stream: &mut Stream, op: &Op<'_>) -> Result<(), WireError> {
         if stream.mode != Mode::Mirror || matches!(op.kind, kind::SYNC_ALL | kind::LEAVE) {
             return Ok(());
         }
         for (index, (engine, seq)) in self.write_order.others().enumerate() {
-            if std::mem::replace(&mut stream.after[index], seq) != seq && seq > 0 {
-                let mut header = Header::new(kind::AFTER).at(0, seq);
+            if std::mem::replace(&mut stream.sent_dependencies[index], seq) != seq && seq > 0 {
+                let mut header = Header::new(kind::AFTER).with_object(0, seq);
                 self.append(stream, &mut header, engine.as_bytes(), &[])?;
             }
         }
@@ -678,23 +725,23 @@ impl Primary {
         let mut offset = op.offset;
         let mut body: &[u8] = &op.body;
         loop {
-            let (piece, later) = rest.split_at(rest.len().min(FRAME_PAYLOAD));
-            let more = if later.is_empty() { 0 } else { op::MORE };
+            let (chunk, remaining) = rest.split_at(rest.len().min(FRAME_PAYLOAD));
+            let more = if remaining.is_empty() { 0 } else { op::MORE };
             let mut header = Header::new(op.kind)
-                .order(seq, after)
-                .at(op.object.0, offset)
+                .with_sequence(seq, after)
+                .with_object(op.object.0, offset)
                 .mtime(op.mtime.sec, op.mtime.nsec)
                 .flags(flags | more)
                 .aux(op.aux, 0);
-            self.append(stream, &mut header, body, piece)?;
-            if later.is_empty() {
+            self.append(stream, &mut header, body, chunk)?;
+            if remaining.is_empty() {
                 return Ok(());
             }
             // The secondary decrypts and applies this frame while the next one is sealed.
             if let Some(queue) = &stream.queue {
                 queue.flush();
             }
-            (rest, offset, body) = (later, offset + piece.len() as u64, &[]);
+            (rest, offset, body) = (remaining, offset + chunk.len() as u64, &[]);
         }
     }
 
@@ -721,8 +768,12 @@ impl Primary {
 }
 
 impl ReplicationSink for Primary {
-    fn submit<'a>(&self, done: Done, make: &dyn Fn(Option<u32>) -> Option<Op<'a>>) -> Seq {
-        let mut stream = self.enter();
+    fn submit<'a>(
+        &self,
+        done: Completion,
+        build_op: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
+    ) -> Seq {
+        let mut stream = self.lock_stream_for_request();
         if self.fenced.load(SeqCst) {
             let seq = stream.seq;
             drop(stream);
@@ -731,7 +782,7 @@ impl ReplicationSink for Primary {
         }
         match stream.mode {
             Mode::Mirror => {
-                if let Some(op) = make(None) {
+                if let Some(op) = build_op(None) {
                     let queued = self.enqueue(&mut stream, &op, Some(done), Urgency::Now);
                     let seq = stream.seq;
                     drop(stream);
@@ -740,9 +791,9 @@ impl ReplicationSink for Primary {
                 }
             }
             Mode::Syncing(epoch) => {
-                if let Some(op) = make(Some(epoch)) {
-                    let mut queued =
-                        self.holding_up(|| self.enqueue(&mut stream, &op, None, Urgency::Now));
+                if let Some(op) = build_op(Some(epoch)) {
+                    let mut queued = self
+                        .count_as_blocked(|| self.enqueue(&mut stream, &op, None, Urgency::Now));
                     let seq = stream.seq;
                     drop(stream);
                     // During a resync, requests do not wait for the secondary.
@@ -751,13 +802,13 @@ impl ReplicationSink for Primary {
                     return seq;
                 }
             }
-            Mode::Holding => {
+            Mode::Suspended => {
                 let seq = stream.seq;
                 let outcome = match stream.refused {
-                    Some(why) => Err(why),
-                    None if self.may_go_ahead(seq, make) => Ok(()),
+                    Some(err) => Err(err),
+                    None if self.try_acknowledge_early(seq, build_op) => Ok(()),
                     None => {
-                        stream.held.push(done);
+                        stream.suspended.push(done);
                         return seq;
                     }
                 };
@@ -773,11 +824,11 @@ impl ReplicationSink for Primary {
         seq
     }
 
-    fn stable(&self) -> bool {
+    fn acks_are_durable(&self) -> bool {
         self.ack == Ack::Disk
     }
 
-    fn part(&self, why: &str, code: &'static str) {
-        self.drop_peer(why, code);
+    fn disconnect(&self, reason: &str, code: &'static str) {
+        self.drop_peer(reason, code);
     }
 }

@@ -1,23 +1,27 @@
-//! The secondary's side of a session: operations are applied in the order in which they arrive, by one
-//! thread; what has to be on stable storage is flushed by a small pool, so that nobody waits for a disk but
-//! those who asked for it. One acknowledgement covers everything that one receive brought.
+//! The secondary's side of a session.
 //!
-//! The prefix promise holds by construction: the primary issues an operation `after` those whose
-//! acknowledgement it has seen, and this node acknowledged only what it had applied. That is checked.
+//! One thread applies operations in the order of arrival. A small pool performs flushes, so that
+//! only the operations that requested one wait for the disk. One acknowledgement covers all frames
+//! of one receive.
+//!
+//! Prefix consistency holds by construction: each operation carries in `after` the last
+//! acknowledgement that the primary had seen, and this node acknowledges only operations that it
+//! has applied. This is also checked.
 
 use super::write_order::WriteOrder;
-use crate::activity_log::{ActivityLog, Aspect, MarkKey};
-use crate::apply::remote::{ApplyError, Incoming, Touched, apply, told};
-use crate::apply::{Exclude, flush};
+use crate::activity_log::{ActivityLog, Aspect, RegionKey};
+use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply, with_context};
+use crate::apply::{Exclude, flush_object};
 use crate::event_flag::EventFlag;
 use crate::faults::point;
-use crate::id::{ObjectId, Seq, Stamp};
+use crate::id::{ObjectId, Seq, Timestamp};
 use crate::limits::{
-    APPLY_FLUSHERS, FLUSH_QUEUE, FLUSH_STILL, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, WRITE_BEHIND,
+    APPLY_FLUSHERS, FLUSH_QUEUE, FLUSH_STALL_TIMEOUT, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US,
+    RESYNC_WRITEBACK_BYTES,
 };
 use crate::objects::{Objects, OpenObject};
-use crate::op::{self, Made, kind};
-use crate::resync::target::{PendingObjects, Purging, Target, differs};
+use crate::op::{self, CreatedRange, kind};
+use crate::resync::target::{PendingObjects, Purger, ResyncTarget, is_tree_mismatch};
 use crate::sys;
 use crate::transport::{self, Link, TransportStatus};
 use crate::wire::{Frame, FrameReader, Header, Sealer, WireError};
@@ -29,122 +33,128 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// Code of the end of a session that this node ended because it cannot go on.
+/// Reason code: this node ended the session because it cannot continue to replicate.
 pub const CANNOT_FOLLOW: &str = "cannot_follow";
 
-/// What a session tells its node. Called from the session's threads.
-pub trait Keeper: Send + Sync {
-    /// Both replicas are equal and on this disk, with all objects up to `floor`: record it before it is
-    /// acknowledged.
-    fn in_sync(&self, floor: ObjectId) -> Result<(), String>;
-    /// Checkpoint `number`: this disk has all that was sent before, with all objects up to `floor`.
-    fn checkpoint(&self, floor: ObjectId, number: u32) -> Result<(), String>;
-    /// The primary left in order; everything is on this disk, with all objects up to `floor`.
-    fn left(&self, floor: ObjectId) -> Result<(), String>;
+/// Callbacks through which a session updates its node's durable state. They are called from the
+/// session's threads.
+pub trait SessionObserver: Send + Sync {
+    /// Records that both replicas are equal and flushed to this disk, with all objects up to
+    /// `high_water`. Called before the end of the resync is acknowledged.
+    fn record_in_sync(&self, high_water: ObjectId) -> Result<(), String>;
+    /// Records checkpoint `number`: this disk has all earlier operations, with all objects up to
+    /// `high_water`.
+    fn record_checkpoint(&self, high_water: ObjectId, number: u32) -> Result<(), String>;
+    /// Records that the primary shut down cleanly. This disk has everything, with all objects up to
+    /// `high_water`.
+    fn record_clean_shutdown(&self, high_water: ObjectId) -> Result<(), String>;
     /// A flush has failed, so acknowledged writes may be missing from this disk.
     fn flush_failed(&self);
 }
 
-/// Why a session ended.
+/// The reason why a session ended.
 #[derive(Debug, thiserror::Error)]
-pub enum Ended {
-    /// The connection.
+pub enum SessionEnd {
+    /// The connection closed or failed.
     #[error("the connection to the primary ended: {0}")]
     Wire(#[from] WireError),
-    /// What came next depends on what another directory's session did not bring. No fault of this node.
+    /// The next operation depends on changes that another directory's session did not deliver. This
+    /// is not a failure of this node.
     #[error("the changes of another directory of the module did not arrive")]
-    Sibling,
+    MissingDependency,
     /// An operation could not be applied.
     #[error("{0}")]
     Apply(#[from] ApplyError),
-    /// The primary broke the rules.
-    #[error("the primary sent something that makes no sense: {0}")]
-    Nonsense(String),
+    /// The primary violated the protocol.
+    #[error("invalid message from the primary: {0}")]
+    ProtocolError(String),
 }
 
-struct Voice {
+struct FrameWriter {
     sealer: Sealer,
     out: Vec<u8>,
 }
 
-/// A flush that somebody waits for.
+/// A flush request.
 struct Flush {
     seq: Seq,
     data_only: bool,
-    what: What,
+    scope: FlushScope,
 }
 
-enum What {
-    /// Nobody waits for this one: the disk begins with what a resync has written before this offset, while more arrives.
-    WriteBehind(Arc<OpenObject>, u64),
-    Objects(Touched),
-    /// Everything, with ids up to this one; as this checkpoint, if it is one.
+enum FlushScope {
+    /// Starts writeback of the data that a resync has written before this offset, while more
+    /// arrives. No request waits for it.
+    StartWriteback(Arc<OpenObject>, u64),
+    Objects(FlushSet),
+    /// Flushes everything, with object IDs up to the given one. The number identifies the
+    /// checkpoint, or is 0.
     All(ObjectId, u32),
     InSync(ObjectId),
-    Left(ObjectId),
+    CleanShutdown(ObjectId),
 }
 
 /// One session with a primary.
 pub struct Session {
     objects: Arc<Objects>,
     link: Arc<Link>,
-    voice: Mutex<Voice>,
+    writer: Mutex<FrameWriter>,
     applied: AtomicU64,
-    heard: AtomicU64,
-    sent: AtomicU64,
-    /// The pair was a mirror in this session.
+    last_received: AtomicU64,
+    last_sent: AtomicU64,
+    /// True if the pair was in sync at some point in this session.
     synced: AtomicBool,
-    over: AtomicBool,
-    /// Rings when it is.
-    end: EventFlag,
-    /// Why this node ended the session, if it did.
+    has_ended: AtomicBool,
+    /// Set when the session ends.
+    end_flag: EventFlag,
+    /// The reason why this node ended the session, if it did.
     cause: Mutex<Option<(String, &'static str)>>,
-    keeper: Arc<dyn Keeper>,
-    /// What may differ from the primary by this node's doing.
+    observer: Arc<dyn SessionObserver>,
+    /// Records the regions in which this node may have diverged from the primary.
     activity_log: Option<Arc<ActivityLog>>,
-    /// What the primary still has to send in this resync.
-    owed: Mutex<Arc<Mutex<PendingObjects>>>,
-    /// Surplus that is being removed: the pair is in sync when it is gone.
-    purging: Mutex<Option<Purging>>,
+    /// The objects that the primary still has to send in this resync.
+    pending_objects: Mutex<Arc<Mutex<PendingObjects>>>,
+    /// The running removal of surplus objects. The pair is in sync only when it has finished.
+    purging: Mutex<Option<Purger>>,
     start: Instant,
-    /// How long the last flush took.
+    /// The duration of the last flush, in microseconds.
     flush_us: AtomicU64,
     write_order: WriteOrder,
-    hung_up: AtomicBool,
+    is_closed: AtomicBool,
 }
 
 impl Session {
-    /// Takes over a connection whose handshake is done.
+    /// Creates a session on a connection that has completed its handshake.
     pub fn new(
         objects: Arc<Objects>,
         link: Arc<Link>,
         sealer: Sealer,
-        keeper: Arc<dyn Keeper>,
+        observer: Arc<dyn SessionObserver>,
         activity_log: Option<Arc<ActivityLog>>,
         write_order: WriteOrder,
     ) -> Arc<Session> {
         Arc::new(Session {
             objects,
             link,
-            voice: Mutex::new(Voice {
+            writer: Mutex::new(FrameWriter {
                 sealer,
                 out: Vec::with_capacity(4096),
             }),
             applied: AtomicU64::new(0),
-            heard: AtomicU64::new(0),
-            sent: AtomicU64::new(0),
+            last_received: AtomicU64::new(0),
+            last_sent: AtomicU64::new(0),
             synced: AtomicBool::new(false),
-            over: AtomicBool::new(false),
-            end: EventFlag::default(),
+            has_ended: AtomicBool::new(false),
+            end_flag: EventFlag::default(),
             cause: Mutex::default(),
-            keeper,
+            observer,
             activity_log,
-            owed: Mutex::default(),
+            pending_objects: Mutex::default(),
             purging: Mutex::default(),
             start: Instant::now(),
             flush_us: AtomicU64::new(u64::MAX),
             write_order,
-            hung_up: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
         })
     }
 
@@ -153,32 +163,33 @@ impl Session {
         self.link.transport()
     }
 
-    /// The session's own clock.
+    /// Returns the time since the session began.
     pub fn now(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// When the primary was heard last, and when something was sent last. Bytes that wait to be read while an
-    /// operation is being applied count as heard, unless the primary has closed the connection.
-    pub fn heard_and_sent(&self) -> (Duration, Duration) {
+    /// Returns the times of the last receive and the last send. Unread bytes, which accumulate
+    /// while an operation is being applied, count as received now unless the primary has closed the
+    /// connection.
+    pub fn last_received_and_sent(&self) -> (Duration, Duration) {
         if self.link.has_unread_bytes() {
-            self.hear();
+            self.record_receive();
         }
         (
-            Duration::from_micros(self.heard.load(SeqCst)),
-            Duration::from_micros(self.sent.load(SeqCst)),
+            Duration::from_micros(self.last_received.load(SeqCst)),
+            Duration::from_micros(self.last_sent.load(SeqCst)),
         )
     }
 
-    fn hear(&self) {
-        self.heard
+    fn record_receive(&self) {
+        self.last_received
             .store(self.start.elapsed().as_micros() as u64, SeqCst);
     }
 
-    /// Ends the connection because of the primary.
-    pub fn hang_up_because(&self, reason: String, code: &'static str) {
+    /// Closes the connection because of a problem with the primary, and records the reason.
+    pub fn close_with_reason(&self, reason: String, code: &'static str) {
         self.set_cause(reason, code);
-        self.hang_up();
+        self.close();
     }
 
     /// Records why the session ends, unless a cause has been recorded already.
@@ -186,101 +197,112 @@ impl Session {
         self.cause.lock().get_or_insert((reason, code));
     }
 
-    /// Why this node ended the session, if it did.
+    /// Returns the reason why this node ended the session, if it did.
     pub fn cause(&self) -> Option<(String, &'static str)> {
         self.cause.lock().clone()
     }
 
-    /// This node told the primary that it cannot go on, so the primary goes on without it.
+    /// Returns true if this node has reported a failure to the primary, which then continues
+    /// degraded.
     pub fn has_failed(&self) -> bool {
         self.cause().is_some_and(|(_, code)| code == CANNOT_FOLLOW)
     }
 
-    /// Ends the connection.
-    pub fn hang_up(&self) {
-        self.hung_up.store(true, SeqCst);
+    /// Closes the connection.
+    pub fn close(&self) {
+        self.is_closed.store(true, SeqCst);
         self.link.shutdown();
     }
 
-    /// Whether the session has ended.
-    pub fn is_over(&self) -> bool {
-        self.over.load(SeqCst)
+    /// Returns true if the session has ended.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended.load(SeqCst)
     }
 
-    /// Waits for its end, at most `patience`; whether it is over.
-    pub fn wait_over(&self, patience: Duration) -> bool {
-        self.end.wait(patience)
+    /// Waits up to `timeout` for the session to end. Returns true if it has ended.
+    pub fn wait_for_end(&self, timeout: Duration) -> bool {
+        self.end_flag.wait(timeout)
     }
 
-    /// The objects of this session.
+    /// Returns the object store of this session.
     pub fn objects(&self) -> &Arc<Objects> {
         &self.objects
     }
 
-    /// Highest operation applied.
+    /// Returns the highest sequence number applied.
     pub fn applied(&self) -> Seq {
         self.applied.load(SeqCst)
     }
 
-    /// The pair was a mirror in this session.
+    /// Returns true if the pair was in sync at some point in this session.
     pub fn was_in_sync(&self) -> bool {
         self.synced.load(SeqCst)
     }
 
     /// Acknowledges everything applied so far.
     pub fn acknowledge(&self) -> Result<(), WireError> {
-        self.say(kind::ACK, &[])
+        self.send_frame(kind::ACK, &[])
     }
 
-    /// Says by itself that this node lives, and whether it has heard anything since it last said so; unless others are saying
-    /// something, or there is no room: who watches the connection must not be held up by it.
-    pub fn speak(&self) {
-        let Some(voice) = self.voice.try_lock() else {
+    /// Sends an unsolicited keepalive, which also reports whether anything has been received since
+    /// the last send.
+    ///
+    /// Does nothing if another thread is sending or the socket buffer is full, because the
+    /// keepalive thread must never block.
+    pub fn send_keepalive(&self) {
+        let Some(writer) = self.writer.try_lock() else {
             return;
         };
         if !self.link.is_writable() {
             return;
         }
-        // The machine of the primary has acknowledged those words, so small packets pass both ways.
-        let unheard = self.sent.load(SeqCst) > self.heard.load(SeqCst) && self.words_arrived();
-        // Whatever is wrong with the connection, the thread that receives finds out.
-        let _ = self.say_with(voice, kind::ACK, u32::from(unheard) * op::UNHEARD, &[]);
+        // The primary's TCP stack has acknowledged the last frame, so small packets pass in both
+        // directions.
+        let nothing_received = self.last_sent.load(SeqCst) > self.last_received.load(SeqCst)
+            && self.is_sent_data_acked();
+        // The receiving thread detects any connection failure.
+        let _ = self.send_frame_locked(
+            writer,
+            kind::ACK,
+            u32::from(nothing_received) * op::NOTHING_RECEIVED,
+            &[],
+        );
     }
 
-    /// Whether the primary's machine has everything that was said.
-    pub fn words_arrived(&self) -> bool {
-        self.link.flow().is_some_and(|flow| !flow.on_way)
+    /// Returns true if the primary's TCP stack has acknowledged all data sent.
+    pub fn is_sent_data_acked(&self) -> bool {
+        self.link.send_stats().is_some_and(|flow| !flow.has_unacked)
     }
 
-    fn say(&self, kind: u8, body: &[u8]) -> Result<(), WireError> {
-        self.say_with(self.voice.lock(), kind, 0, body)
+    fn send_frame(&self, kind: u8, body: &[u8]) -> Result<(), WireError> {
+        self.send_frame_locked(self.writer.lock(), kind, 0, body)
     }
 
-    fn say_with(
+    fn send_frame_locked(
         &self,
-        mut voice: MutexGuard<'_, Voice>,
+        mut writer: MutexGuard<'_, FrameWriter>,
         kind: u8,
         aux: u32,
         body: &[u8],
     ) -> Result<(), WireError> {
         let mut header = Header::new(kind)
-            .order(self.applied.load(SeqCst), 0)
+            .with_sequence(self.applied.load(SeqCst), 0)
             .aux(aux, 0);
-        let Voice { sealer, out } = &mut *voice;
+        let FrameWriter { sealer, out } = &mut *writer;
         out.clear();
         sealer.seal(&mut header, body, &[], out)?;
-        self.sent
+        self.last_sent
             .store(self.start.elapsed().as_micros() as u64, SeqCst);
         Ok(self.link.send_all(out)?)
     }
 
-    /// Tells the primary that this node cannot go on, and why.
+    /// Reports to the primary that this node cannot continue, with the reason.
     pub fn fail(&self, reason: &str) {
         self.cause
             .lock()
             .get_or_insert((reason.to_owned(), CANNOT_FOLLOW));
-        // If even this cannot be said, the closed connection says enough.
-        let _ = self.say(
+        // If this fails too, the primary still notices the closed connection.
+        let _ = self.send_frame(
             kind::FAILED,
             &op::encode(&op::Failed {
                 reason: reason.to_owned(),
@@ -288,217 +310,230 @@ impl Session {
         );
     }
 
-    /// Serves the session until it ends. `hidden` is the hidden directory of this replica.
+    /// Serves the session until it ends. `meta_dir` is this replica's `.understudy` directory.
     pub fn serve(
         self: &Arc<Session>,
         reader: FrameReader<transport::Receiver>,
-        hidden: &OwnedFd,
+        meta_dir: &OwnedFd,
         exclude: Exclude,
-    ) -> Ended {
+    ) -> SessionEnd {
         let (flushes, jobs) = bounded::<Flush>(FLUSH_QUEUE);
         let workers: Vec<_> = (0..APPLY_FLUSHERS)
             .filter_map(|number| {
                 let (session, jobs) = (self.clone(), jobs.clone());
                 std::thread::Builder::new()
                     .name(format!("disk-{number}"))
-                    .spawn(move || session.flusher(&jobs))
+                    .spawn(move || session.run_flush_worker(&jobs))
                     .ok()
             })
             .collect();
-        let ready = self
-            .objects
-            .take_nameless()
-            .and_then(|()| Target::new(&self.objects, hidden, exclude, self.activity_log.clone()));
+        let ready = self.objects.reset_staging_dir().and_then(|()| {
+            ResyncTarget::new(&self.objects, meta_dir, exclude, self.activity_log.clone())
+        });
         let (ended, target) = match ready {
             Ok(target) => {
-                *self.owed.lock() = target.owed.clone();
+                *self.pending_objects.lock() = target.pending.clone();
                 self.receive(reader, target, &flushes)
             }
-            Err(why) => (
+            Err(err) => (
                 ApplyError::System {
-                    what: "prepare the resync",
-                    why,
+                    operation: "prepare the resync",
+                    err,
                 }
                 .into(),
                 None,
             ),
         };
-        self.make_room_after(&ended, target);
-        let misfit = matches!(&ended, Ended::Apply(error) if differs(error));
-        if misfit {
+        self.free_space_if_full(&ended, target);
+        let has_diverged = matches!(&ended, SessionEnd::Apply(error) if is_tree_mismatch(error));
+        if has_diverged {
             self.mark_all_dirty();
         }
-        if !matches!(ended, Ended::Wire(_) | Ended::Sibling) {
-            self.fail(&format!("the secondary cannot go on: {ended}"));
+        if !matches!(ended, SessionEnd::Wire(_) | SessionEnd::MissingDependency) {
+            self.fail(&format!("the secondary cannot continue: {ended}"));
         }
         drop(flushes);
-        self.over.store(true, SeqCst);
-        self.end.ring();
-        self.hang_up();
+        self.has_ended.store(true, SeqCst);
+        self.end_flag.set();
+        self.close();
         for worker in workers {
             let _ = worker.join();
         }
-        if misfit {
-            // Once more: one of them may just have recorded that nothing differs.
+        if has_diverged {
+            // Mark again, because a flush thread may just have cleared the activity log.
             self.mark_all_dirty();
         }
-        self.objects.write_old_times(0);
+        self.objects.write_pending_mtimes(0);
         ended
     }
 
-    /// This session cannot go on, and nothing of it is applied: the primary is told, and may have sent something already.
-    pub fn decline(&self, mut reader: FrameReader<transport::Receiver>, reason: &str) -> Ended {
+    /// Rejects the session without applying anything. Reports `reason` to the primary and discards
+    /// incoming frames until the connection closes.
+    pub fn decline(
+        &self,
+        mut reader: FrameReader<transport::Receiver>,
+        reason: &str,
+    ) -> SessionEnd {
         self.fail(reason);
         let ended = loop {
             let dropped = reader.fill().and_then(|_| {
                 while reader.next()?.is_some() {}
                 Ok(())
             });
-            if let Err(why) = dropped {
-                break why.into();
+            if let Err(err) = dropped {
+                break err.into();
             }
         };
-        self.over.store(true, SeqCst);
-        self.end.ring();
-        self.hang_up();
+        self.has_ended.store(true, SeqCst);
+        self.end_flag.set();
+        self.close();
         ended
     }
 
-    /// What is here is not what both nodes take it for, and nobody knows in how much: the next resync compares
-    /// everything.
+    /// Marks everything dirty, so that the next resync compares everything. Used when this copy
+    /// differs from its assumed state to an unknown extent.
     fn mark_all_dirty(&self) {
         let Some(activity_log) = &self.activity_log else {
             return;
         };
-        if let Err(why) = activity_log
+        if let Err(err) = activity_log
             .begin()
-            .mark_keys(Aspect::ALL.into_iter().map(MarkKey::all))
+            .mark_keys(Aspect::ALL.into_iter().map(RegionKey::all))
         {
-            tracing::error!(%why, "change tracking cannot be written");
+            tracing::error!(%err, "failed to write the activity log");
         }
     }
 
-    /// What the primary has to be told about objects that this session made anew.
-    pub fn made(&self) -> Vec<Made> {
-        let owed = self.owed.lock().clone();
-        let mut owed = owed.lock();
-        owed.tell()
+    /// Returns the objects that this session has recreated and that must be reported to the
+    /// primary.
+    pub fn take_created_ranges(&self) -> Vec<CreatedRange> {
+        let pending_objects = self.pending_objects.lock().clone();
+        let mut pending_objects = pending_objects.lock();
+        pending_objects.take_unreported()
     }
 
-    /// Why it ended, and the resync if that was not over.
+    /// Applies operations until the session ends. Returns the reason, and the resync state if the
+    /// resync had not finished.
     fn receive(
         &self,
         mut reader: FrameReader<transport::Receiver>,
-        target: Target,
+        target: ResyncTarget,
         flushes: &Sender<Flush>,
-    ) -> (Ended, Option<Target>) {
-        let mut order = Order {
+    ) -> (SessionEnd, Option<ResyncTarget>) {
+        let mut applier = Applier {
             session: self,
             target: Some(target),
             flushes,
             open: None,
             first: true,
-            due: Vec::new(),
-            ahead: 0,
-            quick: Inline::default(),
+            pending_flushes: Vec::new(),
+            no_waiter_ops: 0,
+            inline_flush: InlineFlushPolicy::default(),
         };
         let ended = loop {
-            if let Err(ended) = order.batch(&mut reader) {
+            if let Err(ended) = applier.process_batch(&mut reader) {
                 break ended;
             }
         };
-        (ended, order.target)
+        (ended, applier.target)
     }
 
-    /// Where a full disk was the end: else the next resync would end at the same place.
-    fn make_room_after(&self, ended: &Ended, target: Option<Target>) {
+    /// Frees space if the session ended on a full disk. Otherwise the next resync would fail at the
+    /// same point.
+    fn free_space_if_full(&self, ended: &SessionEnd, target: Option<ResyncTarget>) {
         if !matches!(
             ended,
-            Ended::Apply(ApplyError::System {
-                why: Errno::NOSPC | Errno::DQUOT,
+            SessionEnd::Apply(ApplyError::System {
+                err: Errno::NOSPC | Errno::DQUOT,
                 ..
             })
         ) {
             return;
         }
-        let made = match target {
-            Some(mut target) => target.make_room(&self.objects),
-            None => told(
-                "keep",
+        let freed = match target {
+            Some(mut target) => target.reclaim_space(&self.objects),
+            None => with_context(
+                "pre-resync snapshot",
                 self.objects
-                    .keep()
-                    .map_or(Ok(()), |keep| keep.give_up_for_room()),
+                    .snapshot_writer()
+                    .map_or(Ok(()), |keep| keep.abandon_to_free_space()),
             ),
         };
-        if let Err(why) = made {
-            tracing::error!(%why, "what was kept or set aside cannot be given up for room");
+        if let Err(err) = freed {
+            tracing::error!(%err, "failed to free space by discarding the pre-resync snapshot or parked files");
         }
     }
 
-    fn flusher(&self, jobs: &Receiver<Flush>) {
+    fn run_flush_worker(&self, jobs: &Receiver<Flush>) {
         for job in jobs {
-            if let What::WriteBehind(live, end) = &job.what {
-                // The flush at the end of the resync tells what has gone wrong.
-                let _ = sys::start_writeback(&**live, *end);
-            } else if !self.flush_and_say(&job) {
+            if let FlushScope::StartWriteback(object, end_flag) = &job.scope {
+                // Any error is reported by the flush at the end of the resync.
+                let _ = sys::start_writeback(&**object, *end_flag);
+            } else if !self.flush_and_acknowledge(&job) {
                 return;
             }
         }
     }
 
-    /// Flushes and acknowledges; false when the session is over.
-    fn flush_and_say(&self, job: &Flush) -> bool {
+    /// Performs a flush and acknowledges it. Returns false if the session has ended.
+    fn flush_and_acknowledge(&self, job: &Flush) -> bool {
         let began = Instant::now();
-        crate::faults::slow_flush();
+        crate::faults::delay_flush();
         if let Err(reason) = self.flush_one(job) {
-            tracing::error!(%reason, "this node's disk refuses");
-            self.fail(&format!("the secondary's disk refuses: {reason}"));
-            self.hang_up();
+            tracing::error!(%reason, "failed to flush the local disk");
+            self.fail(&format!("the secondary failed to flush its disk: {reason}"));
+            self.close();
             return false;
         }
         self.flush_us
             .store(began.elapsed().as_micros() as u64, SeqCst);
-        self.say(kind::ACK, &job.seq.to_le_bytes()).is_ok()
+        self.send_frame(kind::ACK, &job.seq.to_le_bytes()).is_ok()
     }
 
     fn flush_one(&self, job: &Flush) -> Result<(), String> {
-        let words = |err: Errno| {
-            self.keeper.flush_failed();
+        let report_failure = |err: Errno| {
+            self.observer.flush_failed();
             err.to_string()
         };
-        match &job.what {
-            What::Objects(Touched::Nothing) | What::WriteBehind(..) => Ok(()),
-            What::Objects(Touched::Objects(objects)) => objects
+        match &job.scope {
+            FlushScope::Objects(FlushSet::Nothing) | FlushScope::StartWriteback(..) => Ok(()),
+            FlushScope::Objects(FlushSet::Objects(objects)) => objects
                 .iter()
-                .filter(|live| live.flushable())
-                .try_for_each(|live| flush(live, job.data_only))
-                .map_err(words),
-            What::All(floor, _) | What::InSync(floor) | What::Left(floor) => {
-                self.objects.write_old_times(0);
-                sys::syncfs(self.objects.root()).map_err(words)?;
+                .filter(|object| object.is_flushable())
+                .try_for_each(|object| flush_object(object, job.data_only))
+                .map_err(report_failure),
+            FlushScope::All(high_water, _)
+            | FlushScope::InSync(high_water)
+            | FlushScope::CleanShutdown(high_water) => {
+                self.objects.write_pending_mtimes(0);
+                sys::syncfs(self.objects.root()).map_err(report_failure)?;
                 point("flushed-all");
                 self.objects
                     .table
-                    .commit(*floor)
-                    .map_err(|why| why.to_string())?;
+                    .commit(*high_water)
+                    .map_err(|commit_err| commit_err.to_string())?;
                 point("committed");
-                match job.what {
-                    What::InSync(_) if self.has_failed() => {
-                        Err("the session has failed meanwhile".into())
+                match job.scope {
+                    FlushScope::InSync(_) if self.has_failed() => {
+                        Err("the session has already failed".into())
                     }
-                    What::InSync(floor) => {
+                    FlushScope::InSync(high_water) => {
                         if let Some(purging) = self.purging.lock().take() {
                             purging.wait().map_err(|err| err.to_string())?;
-                            sys::syncfs(self.objects.root()).map_err(words)?;
+                            sys::syncfs(self.objects.root()).map_err(report_failure)?;
                         }
                         point("done-before-record");
-                        self.keeper.in_sync(floor)?;
+                        self.observer.record_in_sync(high_water)?;
                         point("done-recorded");
                         self.synced.store(true, SeqCst);
                         Ok(())
                     }
-                    What::Left(floor) => self.keeper.left(floor),
-                    What::All(floor, number) if number > 0 => self.keeper.checkpoint(floor, number),
+                    FlushScope::CleanShutdown(high_water) => {
+                        self.observer.record_clean_shutdown(high_water)
+                    }
+                    FlushScope::All(high_water, number) if number > 0 => {
+                        self.observer.record_checkpoint(high_water, number)
+                    }
                     _ => Ok(()),
                 }
             }
@@ -506,137 +541,149 @@ impl Session {
     }
 }
 
-/// The order of a session: what arrives is checked, applied and counted.
-struct Order<'a> {
+/// Validates and applies the operations of a session in sequence order.
+struct Applier<'a> {
     session: &'a Session,
-    target: Option<Target>,
+    target: Option<ResyncTarget>,
     flushes: &'a Sender<Flush>,
-    /// Operation of which more frames follow.
+    /// The operation of which more frames are expected.
     open: Option<Seq>,
-    /// The first operation of a session may have any number.
+    /// True until the first operation, which may have any sequence number.
     first: bool,
-    /// Flushes that the current batch asks for.
-    due: Vec<Flush>,
-    /// Operations in it that nobody waits for.
-    ahead: Seq,
-    quick: Inline,
+    /// The flushes requested by the current batch.
+    pending_flushes: Vec<Flush>,
+    /// The number of operations in the current batch for which no request waits.
+    no_waiter_ops: Seq,
+    inline_flush: InlineFlushPolicy,
 }
 
-/// Whether this thread flushes by itself: the shortest way when nobody else waits for it and the disk is quick;
-/// otherwise everybody's operations would wait for one flush.
+/// Decides whether the session thread performs a flush itself. That has the lowest latency if no
+/// other operation is waiting and the disk is fast. Otherwise one flush would delay all operations.
 #[derive(Default)]
-struct Inline {
-    /// Flushes for which the pool is used, because operations had to wait behind the last one done here.
-    crowded: u32,
+struct InlineFlushPolicy {
+    /// The number of upcoming flushes that go to the pool, because operations queued up behind the
+    /// last inline flush.
+    backoff: u32,
 }
 
-impl Inline {
+impl InlineFlushPolicy {
     fn allows(&mut self, session: &Session) -> bool {
-        if self.crowded > 0 {
-            self.crowded -= 1;
+        if self.backoff > 0 {
+            self.backoff -= 1;
             return false;
         }
         session.flush_us.load(SeqCst) <= INLINE_FLUSH_US
             && !session.link.wait_readable(Duration::ZERO).unwrap_or(true)
     }
 
-    fn judge(&mut self, session: &Session) {
+    fn back_off_if_contended(&mut self, session: &Session) {
         if session.link.wait_readable(Duration::ZERO).unwrap_or(true) {
-            self.crowded = INLINE_FLUSH_PAUSE;
+            self.backoff = INLINE_FLUSH_PAUSE;
         }
     }
 }
 
-impl Order<'_> {
-    /// Receives once, applies all of it, acknowledges once.
-    fn batch(&mut self, reader: &mut FrameReader<transport::Receiver>) -> Result<(), Ended> {
+impl Applier<'_> {
+    /// Receives once, applies all complete frames, and sends at most one cumulative
+    /// acknowledgement.
+    fn process_batch(
+        &mut self,
+        reader: &mut FrameReader<transport::Receiver>,
+    ) -> Result<(), SessionEnd> {
         reader.fill()?;
-        self.session.hear();
+        self.session.record_receive();
         let before = self.session.applied.load(SeqCst);
-        self.ahead = 0;
-        let mut asked = false;
+        self.no_waiter_ops = 0;
+        let mut got_ping = false;
         while let Some(frame) = reader.next()? {
-            asked |= frame.header.kind == kind::PING;
-            self.frame(&frame)?;
+            got_ping |= frame.header.kind == kind::PING;
+            self.process_frame(&frame)?;
         }
         let applied = self.session.applied.load(SeqCst) - before;
-        // What only waits for the disk is acknowledged with its flush: one wake-up of the primary less. An idle pair's word is
-        // answered by the thread that has woken up for it anyway.
-        let later = if self.due.is_empty() {
+        // If the batch only waits for flushes, their acknowledgements cover it, which saves the
+        // primary a wakeup. A keepalive on an idle connection is acknowledged here, because this
+        // thread is awake anyway.
+        let acked_by_flush = if self.pending_flushes.is_empty() {
             0
         } else {
-            self.due.len() as Seq + self.ahead
+            self.pending_flushes.len() as Seq + self.no_waiter_ops
         };
-        if applied > later || asked && applied == 0 {
+        if applied > acked_by_flush || got_ping && applied == 0 {
             self.session.acknowledge()?;
         }
-        self.flush_due()
+        self.dispatch_flushes()
     }
 
-    fn flush_due(&mut self) -> Result<(), Ended> {
-        let alone = self.due.len() == 1 && matches!(self.due[0].what, What::Objects(_));
-        if alone && self.quick.allows(self.session) {
-            let going = self
-                .due
+    fn dispatch_flushes(&mut self) -> Result<(), SessionEnd> {
+        let is_single_flush = self.pending_flushes.len() == 1
+            && matches!(self.pending_flushes[0].scope, FlushScope::Objects(_));
+        if is_single_flush && self.inline_flush.allows(self.session) {
+            let is_alive = self
+                .pending_flushes
                 .pop()
-                .is_none_or(|flush| self.session.flush_and_say(&flush));
-            self.quick.judge(self.session);
-            return if going {
+                .is_none_or(|flush| self.session.flush_and_acknowledge(&flush));
+            self.inline_flush.back_off_if_contended(self.session);
+            return if is_alive {
                 Ok(())
             } else {
-                Err(Ended::Nonsense("a flush failed".into()))
+                Err(SessionEnd::ProtocolError("a flush failed".into()))
             };
         }
-        for flush in self.due.drain(..) {
-            // Bounded: when the disk is far behind, receiving waits for it, and so does the primary.
+        for flush in self.pending_flushes.drain(..) {
+            // The queue is bounded. If the disk falls far behind, receiving blocks, which throttles
+            // the primary.
             if self.flushes.send(flush).is_err() {
-                return Err(Ended::Nonsense("the flush threads ended".into()));
+                return Err(SessionEnd::ProtocolError(
+                    "the flush threads have exited".into(),
+                ));
             }
         }
         Ok(())
     }
 
-    /// Waits until another engine of the module has applied `seq`; flushes that came before do not.
-    fn after(&mut self, engine: &[u8], seq: Seq) -> Result<(), Ended> {
+    /// Waits until another engine of the module has applied `seq`. Pending flushes are dispatched
+    /// first, so they are not delayed.
+    fn wait_for_dependency(&mut self, engine: &[u8], seq: Seq) -> Result<(), SessionEnd> {
         let (session, began) = (self.session, Instant::now());
         if !session.write_order.wait(engine, seq, || true) {
-            self.flush_due()?;
+            self.dispatch_flushes()?;
         }
-        let gives_up = || session.hung_up.load(SeqCst) || began.elapsed() > FLUSH_STILL;
+        let should_abort =
+            || session.is_closed.load(SeqCst) || began.elapsed() > FLUSH_STALL_TIMEOUT;
         session
             .write_order
-            .wait(engine, seq, gives_up)
+            .wait(engine, seq, should_abort)
             .then_some(())
-            .ok_or(Ended::Sibling)
+            .ok_or(SessionEnd::MissingDependency)
     }
 
-    fn frame(&mut self, frame: &Frame<'_>) -> Result<(), Ended> {
+    fn process_frame(&mut self, frame: &Frame<'_>) -> Result<(), SessionEnd> {
         let header = frame.header;
         if header.kind == kind::PING {
             return Ok(());
         }
         if header.kind == kind::AFTER {
-            return self.after(frame.body, header.offset.get());
+            return self.wait_for_dependency(frame.body, header.offset.get());
         }
         let seq = header.seq.get();
         let _span = tracing::debug_span!("operation", seq, kind = header.kind).entered();
         let applied = self.session.applied.load(SeqCst);
-        in_order((seq, header.after.get()), applied, self.open, self.first)
-            .map_err(Ended::Nonsense)?;
+        check_sequence((seq, header.after.get()), applied, self.open, self.first)
+            .map_err(SessionEnd::ProtocolError)?;
         self.first = false;
-        let (object, offset) = place(
+        let (object, offset) = validate_target(
             header.kind,
             header.object.get(),
             header.offset.get(),
             frame.payload.len(),
         )
-        .map_err(Ended::Nonsense)?;
+        .map_err(SessionEnd::ProtocolError)?;
         let op = Incoming {
             kind: header.kind,
             flags: header.flags,
             object,
             offset,
-            mtime: Stamp {
+            mtime: Timestamp {
                 sec: header.mtime_sec.get(),
                 nsec: header.mtime_nsec.get(),
             },
@@ -644,12 +691,13 @@ impl Order<'_> {
             body: frame.body,
             payload: frame.payload,
         };
-        let what = self.apply(&op).inspect_err(|ended| {
-            // A resync that cannot be applied is tried again and again: why its session ended is told once.
+        let scope = self.apply(&op).inspect_err(|ended| {
+            // A failing resync is retried repeatedly, and the reason for the end of its session is
+            // logged once elsewhere.
             if self.session.was_in_sync() {
-                tracing::error!(kind = op.kind, object = %op.object, seq, %ended, "an operation cannot be applied");
+                tracing::error!(kind = op.kind, object = %op.object, seq, %ended, "failed to apply an operation");
             } else {
-                tracing::debug!(kind = op.kind, object = %op.object, seq, %ended, "an operation of a resync cannot be applied");
+                tracing::debug!(kind = op.kind, object = %op.object, seq, %ended, "failed to apply a resync operation");
             }
         })?;
         if header.flags & op::MORE != 0 && header.kind == kind::WRITE {
@@ -662,25 +710,26 @@ impl Order<'_> {
         }
         self.session.applied.store(seq, SeqCst);
         self.session.write_order.publish(seq);
-        self.ahead += Seq::from(header.flags & op::AHEAD != 0);
-        if let Some(what) = what {
+        self.no_waiter_ops += Seq::from(header.flags & op::NO_WAITER != 0);
+        if let Some(scope) = scope {
             let flush = Flush {
                 seq,
                 data_only: op.flags & op::VARIANT != 0 || op.kind == kind::WRITE,
-                what,
+                scope,
             };
-            self.due.push(flush);
+            self.pending_flushes.push(flush);
         }
         Ok(())
     }
 
-    /// Applies one frame; gives what has to be flushed before the operation is complete, if anything.
-    fn apply(&mut self, op: &Incoming<'_>) -> Result<Option<What>, Ended> {
+    /// Applies one frame. Returns the flush that is needed to complete the operation, if any.
+    fn apply(&mut self, op: &Incoming<'_>) -> Result<Option<FlushScope>, SessionEnd> {
         let objects = &self.session.objects;
         let stable = op.flags & op::STABLE != 0;
-        let over = || Ended::Nonsense("a step of a resync that is over".into());
+        let resync_finished =
+            || SessionEnd::ProtocolError("resync operation after the end of the resync".into());
         if let (kind::SYNC_ALL | kind::LEAVE, Some(target)) = (op.kind, &self.target) {
-            target.had_room()?;
+            target.check_deferred_error()?;
         }
         let touched = match op.kind {
             kind::SYNC_NAMES
@@ -689,70 +738,88 @@ impl Order<'_> {
             | kind::SYNC_PURGE
             | kind::SYNC_META
             | kind::SYNC_GONE => {
-                self.target.as_mut().ok_or_else(over)?.step(objects, op)?;
-                Touched::Nothing
+                self.target
+                    .as_mut()
+                    .ok_or_else(resync_finished)?
+                    .apply_resync_op(objects, op)?;
+                FlushSet::Nothing
             }
             kind::SYNC_DONE => {
-                let purging = self.target.take().ok_or_else(over)?.done(objects)?;
+                let purging = self
+                    .target
+                    .take()
+                    .ok_or_else(resync_finished)?
+                    .complete(objects)?;
                 *self.session.purging.lock() = Some(purging);
-                return Ok(Some(What::InSync(ObjectId(op.offset))));
+                return Ok(Some(FlushScope::InSync(ObjectId(op.offset))));
             }
-            kind::SYNC_ALL => return Ok(Some(What::All(ObjectId(op.offset), op.aux))),
-            kind::LEAVE => return Ok(Some(What::Left(ObjectId(op.offset)))),
+            kind::SYNC_ALL => return Ok(Some(FlushScope::All(ObjectId(op.offset), op.aux))),
+            kind::LEAVE => return Ok(Some(FlushScope::CleanShutdown(ObjectId(op.offset)))),
             _ => match &mut self.target {
-                Some(target) => target.live(objects, op)?,
+                Some(target) => target.apply_live(objects, op)?,
                 None => apply(objects, op)?,
             },
         };
         let end = op.offset + op.payload.len() as u64;
-        // A resync's own writes come without a time.
+        // The resync's writes carry no modification time.
         let streamed = op.kind == kind::WRITE
-            && op.mtime == Stamp::default()
-            && op.offset / WRITE_BEHIND < end / WRITE_BEHIND;
+            && op.mtime == Timestamp::default()
+            && op.offset / RESYNC_WRITEBACK_BYTES < end / RESYNC_WRITEBACK_BYTES;
         if streamed
             && self.flushes.is_empty()
-            && let Ok(live) = objects.live(op.object)
+            && let Ok(object) = objects.get_or_open(op.object)
         {
             let _ = self.flushes.try_send(Flush {
                 seq: 0,
                 data_only: true,
-                what: What::WriteBehind(live, end),
+                scope: FlushScope::StartWriteback(object, end),
             });
         }
-        Ok(stable.then_some(What::Objects(touched)))
+        Ok(stable.then_some(FlushScope::Objects(touched)))
     }
 }
 
-/// Object and offset of a frame, if there can be such: what is counted from them later cannot turn over.
-fn place(kind: u8, object: u64, offset: u64, length: usize) -> Result<(ObjectId, u64), String> {
+/// Validates the object ID and offset of a frame, so that later arithmetic on them cannot overflow.
+fn validate_target(
+    kind: u8,
+    object: u64,
+    offset: u64,
+    length: usize,
+) -> Result<(ObjectId, u64), String> {
     let object = ObjectId::try_from(object)?;
     if matches!(kind, kind::SYNC_DONE | kind::SYNC_ALL | kind::LEAVE) {
-        // There it says up to which id both nodes have the objects.
+        // For these kinds, the offset field holds the ID high-water mark.
         return Ok((object, ObjectId::try_from(offset)?.0));
     }
     match offset.checked_add(length as u64) {
         Some(end) if end <= i64::MAX as u64 => Ok((object, offset)),
-        _ => Err(format!("{length} bytes at {offset}, where no file reaches")),
+        _ => Err(format!(
+            "{length} bytes at offset {offset} exceed the maximum file size"
+        )),
     }
 }
 
-/// Whether a frame of operation `seq`, sent when everything up to `after` had been acknowledged, may come now. `open`: the
-/// operation of which more frames have to follow. `first`: it begins the session, with whatever number.
-fn in_order(
+/// Checks that a frame of operation `seq`, sent when everything up to `after` had been
+/// acknowledged, is valid now. `open` is the operation of which more frames are expected. `first`
+/// is true for the session's first frame, which may have any sequence number.
+fn check_sequence(
     (seq, after): (Seq, Seq),
     applied: Seq,
     open: Option<Seq>,
     first: bool,
 ) -> Result<(), String> {
-    let next = applied.checked_add(1).ok_or("it has no numbers left")?;
+    let next = applied
+        .checked_add(1)
+        .ok_or("sequence numbers are exhausted")?;
     let expected = open.unwrap_or(next);
     if seq != expected && !(first && seq > 0) {
-        return Err(format!("operation {seq} where {expected} was expected"));
+        return Err(format!("received operation {seq}, expected {expected}"));
     }
-    // Once for an operation: of a session's first one nothing is applied before its last frame.
+    // Check only an operation's first frame, because `applied` is not set until the last frame of
+    // the session's first operation.
     if !first && open.is_none() && after > applied {
         return Err(format!(
-            "operation {seq} comes after {after}, which was never acknowledged"
+            "operation {seq} depends on {after}, which was never acknowledged"
         ));
     }
     Ok(())
@@ -760,41 +827,47 @@ fn in_order(
 
 #[cfg(test)]
 mod tests {
-    use super::{in_order, place};
+    use super::{check_sequence, validate_target};
     use crate::id::ObjectId;
     use crate::op::kind;
 
-    /// A floor near the end of all numbers made every later object share one id.
+    /// Regression test: a high-water mark near `u64::MAX` made all later objects share one ID.
     #[test]
-    fn numbers_that_nobody_reaches_are_refused() {
-        assert_eq!(place(kind::WRITE, 17, 4096, 10), Ok((ObjectId(17), 4096)));
-        assert!(
-            place(kind::WRITE, 17, i64::MAX as u64, 1).is_err()
-                && place(kind::WRITE, 17, u64::MAX, 1).is_err()
+    fn out_of_range_ids_and_offsets_are_rejected() {
+        assert_eq!(
+            validate_target(kind::WRITE, 17, 4096, 10),
+            Ok((ObjectId(17), 4096))
         );
-        assert!(place(kind::CREATE, u64::MAX - 1, 0, 0).is_err());
+        assert!(
+            validate_target(kind::WRITE, 17, i64::MAX as u64, 1).is_err()
+                && validate_target(kind::WRITE, 17, u64::MAX, 1).is_err()
+        );
+        assert!(validate_target(kind::CREATE, u64::MAX - 1, 0, 0).is_err());
         for kind in [kind::SYNC_DONE, kind::SYNC_ALL, kind::LEAVE] {
-            assert!(place(kind, 1, 1000, 0).is_ok() && place(kind, 1, u64::MAX - 1, 0).is_err());
+            assert!(
+                validate_target(kind, 1, 1000, 0).is_ok()
+                    && validate_target(kind, 1, u64::MAX - 1, 0).is_err()
+            );
         }
-        assert!(in_order((1, 0), u64::MAX, None, false).is_err());
+        assert!(check_sequence((1, 0), u64::MAX, None, false).is_err());
     }
 
-    /// A session that began with a large write ended at its second frame.
+    /// Regression test: a session that began with a large write failed at its second frame.
     #[test]
-    fn the_first_operation_may_take_several_frames() {
-        assert_eq!(in_order((394, 393), 0, None, true), Ok(()));
-        assert_eq!(in_order((394, 393), 0, Some(394), false), Ok(()));
-        assert_eq!(in_order((395, 393), 394, None, false), Ok(()));
+    fn first_operation_may_span_several_frames() {
+        assert_eq!(check_sequence((394, 393), 0, None, true), Ok(()));
+        assert_eq!(check_sequence((394, 393), 0, Some(394), false), Ok(()));
+        assert_eq!(check_sequence((395, 393), 394, None, false), Ok(()));
         for wrong in [
             ((396, 393), 394, None),
             ((395, 395), 394, None),
             ((395, 393), 393, Some(394)),
         ] {
             assert!(
-                in_order(wrong.0, wrong.1, wrong.2, false).is_err(),
+                check_sequence(wrong.0, wrong.1, wrong.2, false).is_err(),
                 "{wrong:?}"
             );
         }
-        assert!(in_order((0, 0), 0, None, true).is_err());
+        assert!(check_sequence((0, 0), 0, None, true).is_err());
     }
 }

@@ -1,58 +1,64 @@
-//! One order of writes over the directories of a module, where changes are answered before the secondary has them (ADR 55).
+//! Preserves the order of writes across the directories of a module when changes are acknowledged
+//! early (ADR 55).
 //!
-//! Each directory has an engine and a stream of its own. What is written in one may depend on what was answered in another and is still
-//! on its way. So the engines of a node share a page of memory, a vector clock:
+//! Each directory has its own engine and stream. A write in one directory may depend on a write in
+//! another that was acknowledged but is still in flight. The engines of a node therefore share a
+//! vector clock in one page of memory:
 //!
 //! ```text
-//! primary    `wal` answers its operation 17          `data` sends AFTER(wal, 17), then its own operation
-//! secondary  `wal` applies 17                        `data` waits for that, then goes on
+//! primary    `wal` acknowledges 17 early    `data` sends AFTER(wal, 17), then its operation
+//! secondary  `wal` applies 17               `data` waits for that, then continues
 //! ```
-//! No request waits for it on the primary. Nobody waits in a circle on the secondary, because an engine reads the others' numbers
-//! before it tells its own.
+//!
+//! This never blocks a request on the primary. The waits on the secondary cannot form a cycle,
+//! because an engine reads the other engines' sequence numbers before it publishes its own.
 
 use crate::id::Seq;
-use crate::limits::ORDER_LOOK;
+use crate::limits::WRITE_ORDER_POLL_INTERVAL;
 use crate::sys::{self, SharedCounters, Sys};
 use rustix::fd::{BorrowedFd, OwnedFd};
 use rustix::thread::futex;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// In place of a number: changes were answered that their session will not bring any more.
+/// A sequence number meaning that changes were acknowledged early and their session will never
+/// deliver them.
 pub(super) const LOST: Seq = Seq::MAX;
 
-/// One engine's part in it; the default is that of a directory that stands alone. An engine's counters:
+/// One engine's view of the vector clock. The default value is for a module with a single
+/// directory. Each engine has these counters:
 ///
 /// | | on the primary | on the secondary |
 /// |---|---|---|
-/// | `number` | answered ahead last, unless it has arrived | applied last |
-/// | `flag` | it waits for the arbiter | a session runs |
-/// | `futex` | | odd while somebody waits |
+/// | `number` | last early acknowledgement, or 0 once delivered | last operation applied |
+/// | `flag` | suspended, waiting for the arbiter | a session is running |
+/// | `futex` | | odd while another engine is waiting |
 #[derive(Clone, Debug, Default)]
 pub struct WriteOrder {
-    own: Option<&'static SharedCounters>,
+    local: Option<&'static SharedCounters>,
     others: Vec<(String, &'static SharedCounters)>,
 }
 
 impl WriteOrder {
-    /// The memory for one start of so many engines.
-    pub fn memory(engines: usize) -> Sys<OwnedFd> {
-        sys::make_counters(engines)
+    /// Creates the shared memory for one start of a module with this many engines.
+    pub fn create_memory(engines: usize) -> Sys<OwnedFd> {
+        sys::create_counters(engines)
     }
 
-    /// For the engine at `place` in `engines`.
+    /// Maps the shared memory for the engine at `index` in `engines`.
     ///
     /// # Errors
-    /// `memory` was not made by [`WriteOrder::memory`] for as many.
-    pub fn join(memory: BorrowedFd<'_>, engines: &[String], place: usize) -> Sys<WriteOrder> {
+    /// Fails if `memory` was not created by [`WriteOrder::create_memory`] for the same number of
+    /// engines.
+    pub fn join(memory: BorrowedFd<'_>, engines: &[String], index: usize) -> Sys<WriteOrder> {
         let all = sys::map_counters(memory, engines.len())?;
         let others = engines
             .iter()
             .cloned()
             .zip(all)
             .enumerate()
-            .filter(|(at, _)| *at != place);
+            .filter(|(position, _)| *position != index);
         Ok(WriteOrder {
-            own: all.get(place),
+            local: all.get(index),
             others: others.map(|(_, other)| other).collect(),
         })
     }
@@ -61,33 +67,34 @@ impl WriteOrder {
         !self.others.is_empty()
     }
 
-    /// On a primary: the secondary has everything up to `applied`.
-    pub(super) fn arrived(&self, applied: Seq) {
-        self.own.inspect(|own| {
-            _ = own
-                .number
-                .fetch_update(SeqCst, SeqCst, |ahead| (ahead <= applied).then_some(0))
+    /// On a primary, records that the secondary has applied everything up to `applied`.
+    pub(super) fn record_delivered(&self, applied: Seq) {
+        self.local.inspect(|local| {
+            _ = local.number.fetch_update(SeqCst, SeqCst, |early_seq| {
+                (early_seq <= applied).then_some(0)
+            })
         });
     }
 
-    /// On a primary: the secondary is lost with what has not arrived; or no longer, because it may not lead any more.
-    pub(super) fn hold(&self, holds: bool) {
-        let Some(own) = self.own else { return };
-        own.flag.store(holds.into(), SeqCst);
-        self.publish(if holds && own.number.load(SeqCst) > 0 {
+    /// On a primary, records that the secondary is lost along with the undelivered changes. Called
+    /// with `false` once the secondary can no longer be promoted.
+    pub(super) fn set_suspended(&self, is_suspended: bool) {
+        let Some(local) = self.local else { return };
+        local.flag.store(is_suspended.into(), SeqCst);
+        self.publish(if is_suspended && local.number.load(SeqCst) > 0 {
             LOST
         } else {
             0
         });
     }
 
-    pub(super) fn another_holds(&self) -> bool {
+    pub(super) fn is_any_other_suspended(&self) -> bool {
         self.others
             .iter()
             .any(|(_, other)| other.flag.load(SeqCst) == 1)
     }
 
-    /// The other engines' names and numbers.
+    /// Returns the names and sequence numbers of the other engines.
     pub(super) fn others(&self) -> impl Iterator<Item = (&str, Seq)> {
         self.others
             .iter()
@@ -95,28 +102,31 @@ impl WriteOrder {
     }
 
     pub(super) fn publish(&self, seq: Seq) {
-        let Some(own) = self.own else { return };
-        own.number.store(seq, SeqCst);
-        if own.futex.load(SeqCst) & 1 == 1 {
-            own.futex.fetch_add(1, SeqCst);
-            // Who is not woken looks again by himself.
-            let _ = futex::wake(&own.futex, futex::Flags::empty(), i32::MAX as u32);
+        let Some(local) = self.local else { return };
+        local.number.store(seq, SeqCst);
+        if local.futex.load(SeqCst) & 1 == 1 {
+            local.futex.fetch_add(1, SeqCst);
+            // A waiter that misses the wakeup polls again after its timeout.
+            let _ = futex::wake(&local.futex, futex::Flags::empty(), i32::MAX as u32);
         }
     }
 
-    /// On a secondary, before the primary learns that it has a session: another run of the primary counts from 0 again.
+    /// Resets the counters on a secondary, because a restarted primary numbers from 0 again. Call
+    /// this before the primary learns that the session exists.
     pub fn begin_session(&self) {
         self.publish(0);
-        self.own.inspect(|own| own.flag.store(1, SeqCst));
+        self.local.inspect(|local| local.flag.store(1, SeqCst));
     }
 
-    /// The others wait no longer for what this one has not applied.
+    /// Ends the session, so that other engines stop waiting for operations that this one has not
+    /// applied.
     pub fn end_session(&self) {
-        self.own.inspect(|own| own.flag.store(0, SeqCst));
+        self.local.inspect(|local| local.flag.store(0, SeqCst));
     }
 
-    /// Waits until `engine` has applied `seq`. False if it never will, or the caller `gives_up`.
-    pub(super) fn wait(&self, engine: &[u8], seq: Seq, gives_up: impl Fn() -> bool) -> bool {
+    /// Waits until `engine` has applied `seq`. Returns false if it never will, or if `should_abort`
+    /// returns true.
+    pub(super) fn wait(&self, engine: &[u8], seq: Seq, should_abort: impl Fn() -> bool) -> bool {
         let Some((_, other)) = self
             .others
             .iter()
@@ -126,17 +136,22 @@ impl WriteOrder {
         };
         let is_applied = || other.number.load(SeqCst) >= seq;
         while !is_applied() {
-            if seq == LOST || other.flag.load(SeqCst) == 0 || gives_up() {
+            if seq == LOST || other.flag.load(SeqCst) == 0 || should_abort() {
                 return is_applied();
             }
             let seen = other.futex.fetch_or(1, SeqCst) | 1;
             if !is_applied() {
-                let look = futex::Timespec {
+                let poll_interval = futex::Timespec {
                     tv_sec: 0,
-                    tv_nsec: ORDER_LOOK.subsec_nanos().into(),
+                    tv_nsec: WRITE_ORDER_POLL_INTERVAL.subsec_nanos().into(),
                 };
-                // Woken, interrupted or late: the numbers decide.
-                let _ = futex::wait(&other.futex, futex::Flags::empty(), seen, Some(&look));
+                // After a wakeup, an interrupt or a timeout, the loop rechecks the counters.
+                let _ = futex::wait(
+                    &other.futex,
+                    futex::Flags::empty(),
+                    seen,
+                    Some(&poll_interval),
+                );
             }
         }
         true
@@ -149,9 +164,9 @@ mod tests {
     use rustix::fd::AsFd;
 
     fn data_and_wal() -> [WriteOrder; 2] {
-        let memory = WriteOrder::memory(2).unwrap();
-        [0, 1].map(|place| {
-            WriteOrder::join(memory.as_fd(), &["data".into(), "wal".into()], place).unwrap()
+        let memory = WriteOrder::create_memory(2).unwrap();
+        [0, 1].map(|index| {
+            WriteOrder::join(memory.as_fd(), &["data".into(), "wal".into()], index).unwrap()
         })
     }
 
@@ -160,11 +175,11 @@ mod tests {
         let [data, wal] = data_and_wal();
         data.begin_session();
         wal.begin_session();
-        let turns = |own: &WriteOrder, other: &[u8], behind: Seq| {
+        let turns = |local: &WriteOrder, other: &[u8], behind: Seq| {
             for seq in 1..=2000 {
-                assert!(own.wait(other, seq - behind, || false));
-                assert_eq!(own.others().next().unwrap().1, seq - behind);
-                own.publish(seq);
+                assert!(local.wait(other, seq - behind, || false));
+                assert_eq!(local.others().next().unwrap().1, seq - behind);
+                local.publish(seq);
             }
         };
         std::thread::scope(|scope| {
@@ -174,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_what_cannot_come() {
+    fn wait_fails_if_dependency_cannot_arrive() {
         let [data, wal] = data_and_wal();
         wal.begin_session();
         wal.publish(7);
@@ -186,14 +201,19 @@ mod tests {
         wal.end_session();
         assert!(data.wait(b"wal", 7, || false) && !data.wait(b"wal", 8, || false));
         wal.begin_session();
-        assert!(!data.wait(b"wal", 7, || true), "that was another run's 7");
+        assert!(
+            !data.wait(b"wal", 7, || true),
+            "sequence number 7 belongs to the previous session"
+        );
     }
 
     #[test]
-    fn memory_that_is_short_or_could_shrink_is_refused() {
+    fn undersized_or_unsealed_memory_is_rejected() {
         let (file, engines) = (tempfile::tempfile().unwrap(), ["data".into(), "wal".into()]);
         file.set_len(4096).unwrap();
         assert!(WriteOrder::join(file.as_fd(), &engines, 0).is_err());
-        assert!(WriteOrder::join(WriteOrder::memory(1).unwrap().as_fd(), &engines, 0).is_err());
+        assert!(
+            WriteOrder::join(WriteOrder::create_memory(1).unwrap().as_fd(), &engines, 0).is_err()
+        );
     }
 }

@@ -1,19 +1,19 @@
-//! Content: object after object, each piece under the object's lock. What the secondary already has, by
-//! digest, is not sent. Rounds cover many objects, and the answers for the next one are asked while this one is
-//! sent.
+//! The content phase of a resync. Objects are processed one after another, each chunk under the
+//! object's lock. Blocks whose digests match on the secondary are not sent. A round covers many
+//! objects, and the digests for the next rounds are requested while the current one is sent.
 
 use super::digest::{self, Digest};
-use super::file::{File, FileState, Judgement, Next, Part, Range};
-use super::progress::Doing;
-use super::source::{BulkChannel, Glance, ResyncError, Round, Sync};
+use super::file::{BlockComparison, FileState, FileSync, NextAction, Part, Range};
+use super::progress::ResyncActivity;
+use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck};
 use crate::apply::read_xattrs;
-use crate::id::{ObjectId, Stamp};
+use crate::id::{ObjectId, Timestamp};
 use crate::limits::{
-    COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, JOURNAL_EXTENT, RESYNC_AHEAD, RESYNC_PIECE,
-    RESYNC_QUESTION, RESYNC_ROUND, RESYNC_ROUND_BYTES,
+    ACTIVITY_LOG_EXTENT, COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, RESYNC_CHUNK,
+    RESYNC_PIPELINE_DEPTH, RESYNC_QUERY_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, OpenObject, credentials, flags, mtime};
-use crate::op::{self, Fallocate, Op, Question, Said, SyncMeta, Xattr, kind};
+use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
 use crate::sys::{self, next_data, next_hole, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, Stat};
@@ -23,71 +23,77 @@ use std::sync::atomic::Ordering::Relaxed;
 
 const PUNCH: u32 = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32;
 
-/// What has to happen to one piece.
-enum Todo {
-    /// A hole here, where the secondary may have something: offset, length.
+/// An operation needed to bring part of a chunk in sync.
+enum RepairOp {
+    /// A local hole where the secondary may have data: offset and length.
     Hole(u64, u64),
-    /// Data that differs.
+    /// A block that differs: offset and data.
     Block(u64, Vec<u8>),
 }
 
-impl Sync<'_> {
-    /// Brings all objects on the list up to date. True if directories have arrived meanwhile.
-    pub(super) fn content(&mut self, ask: &mut dyn BulkChannel) -> Result<bool, ResyncError> {
+impl ResyncSource<'_> {
+    /// Brings all queued objects in sync. Returns true if directories were queued in the meantime.
+    pub(super) fn sync_content(&mut self, bulk: &mut dyn BulkChannel) -> Result<bool, ResyncError> {
         credentials::as_root();
-        while let Some(round) = self.next_round(ask)? {
-            for Glance { id, size, there } in round.glances {
-                self.glance(id, size, there)?;
-                self.pace()?;
+        while let Some(round) = self.next_round(bulk)? {
+            for StatCheck {
+                id,
+                size,
+                remote_stat,
+            } in round.stat_checks
+            {
+                self.check_stat(id, size, remote_stat)?;
+                self.throttle()?;
             }
-            let mut open = Vec::new();
+            let mut to_refine = Vec::new();
             for part in round.parts {
                 let id = part.id;
                 let mut file = self.contents.files.remove(&id.0).unwrap_or_default();
-                file.answered(part);
-                match self.go_on_with(id, &mut file)? {
-                    Next::Refine => open.push((id, file)),
-                    _ => self.put_back(id, file),
+                file.begin_part(part);
+                match self.advance_file(id, &mut file)? {
+                    NextAction::Refine => to_refine.push((id, file)),
+                    _ => self.store_or_complete(id, file),
                 }
-                self.pace()?;
+                self.throttle()?;
             }
-            if !open.is_empty() {
-                self.refine(ask, &mut open)?;
-                for (id, mut file) in open {
-                    self.go_on_with(id, &mut file)?;
-                    self.put_back(id, file);
-                    self.pace()?;
+            if !to_refine.is_empty() {
+                self.request_fine_digests(bulk, &mut to_refine)?;
+                for (id, mut file) in to_refine {
+                    self.advance_file(id, &mut file)?;
+                    self.store_or_complete(id, file);
+                    self.throttle()?;
                 }
             }
             self.contents.density.end_round();
-            if self.between_rounds() {
-                self.take_arrivals();
+            if self.is_between_rounds() {
+                self.drain_resync_queue();
             }
         }
         Ok(!self.directories.is_empty())
     }
 
-    fn put_back(&mut self, id: ObjectId, file: File) {
-        if file.part.last {
+    fn store_or_complete(&mut self, id: ObjectId, file: FileSync) {
+        if file.part.is_last {
             self.progress.files.1.fetch_add(1, Relaxed);
         } else {
             self.contents.files.insert(id.0, file);
         }
     }
 
-    /// Compares size and time of a file.
-    fn glance(
+    /// Compares the size and modification time of a file. If they match, only the attributes are
+    /// sent; otherwise the file is queued for a digest comparison.
+    fn check_stat(
         &mut self,
         id: ObjectId,
         size: u64,
-        there: Option<(u64, Stamp)>,
+        remote_stat: Option<(u64, Timestamp)>,
     ) -> Result<(), ResyncError> {
         let volume = self.volume;
-        let _held = volume.objects.locks.one(id);
-        match self.open(id)? {
-            Some((live, stat)) if there == Some((stat.st_size as u64, mtime(&stat))) => {
+        let _guard = volume.objects.locks.lock_one(id);
+        match self.open_dirty(id)? {
+            Some((object, stat)) if remote_stat == Some((stat.st_size as u64, mtime(&stat))) => {
                 self.progress.bytes.1.fetch_add(size, Relaxed);
-                self.finish(id, &live, &stat)?;
+                self.finish_object(id, &object, &stat)?;
             }
             Some(_) => {
                 self.contents.differing.push_back((id, size));
@@ -99,126 +105,149 @@ impl Sync<'_> {
         Ok(())
     }
 
-    /// Does what the object's machine says, as far as it gets in this round.
-    fn go_on_with(&mut self, id: ObjectId, file: &mut File) -> Result<Next, ResyncError> {
+    /// Drives the state machine of one object as far as possible in this round.
+    fn advance_file(
+        &mut self,
+        id: ObjectId,
+        file: &mut FileSync,
+    ) -> Result<NextAction, ResyncError> {
         let (locks, cursors) = (&self.volume.objects.locks, &self.volume.cursors);
         while file.state != FileState::Done {
-            let held = locks.one(id);
-            let mut next = Next::Anew;
-            if let Some((live, stat)) = self.open(id)? {
-                let is_file = live.kind == Kind::File;
+            let guard = locks.lock_one(id);
+            let mut next = NextAction::Restart;
+            if let Some((object, stat)) = self.open_dirty(id)? {
+                let is_file = object.kind == Kind::File;
                 let size = if is_file { stat.st_size as u64 } else { 0 };
-                // Else it became unknown while it was on the way, and is on the list again.
-                if !is_file || file.whole == self.scope.unknown(id) {
-                    match file.next(size, cursors.get(id)) {
-                        Next::Compare(range) => self.compare(id, file, &live, range)?,
-                        Next::Send(range) => self.plain(id, file, &live, range)?,
+                // If the dirty state has changed, the file became fully dirty during the transfer
+                // and has been queued again.
+                if !is_file || file.fully_dirty == self.scope.is_fully_dirty(id) {
+                    match file.next_action(size, cursors.get(id)) {
+                        NextAction::Compare(range) => {
+                            self.compare_chunk(id, file, &object, range)?
+                        }
+                        NextAction::Send(range) => {
+                            self.send_uncompared(id, file, &object, range)?
+                        }
                         _ => {}
                     }
                     cursors.set(id, file.cursor());
-                    next = file.next(size, cursors.get(id));
+                    next = file.next_action(size, cursors.get(id));
                 }
-                if next == Next::Finish {
-                    self.finish(id, &live, &stat)?;
+                if next == NextAction::Finish {
+                    self.finish_object(id, &object, &stat)?;
                 }
             }
             match next {
-                Next::Compare(_) | Next::Send(_) => {}
-                Next::Refine | Next::Wait => return Ok(next),
-                Next::Finish | Next::Anew => {
+                NextAction::Compare(_) | NextAction::Send(_) => {}
+                NextAction::Refine | NextAction::Wait => return Ok(next),
+                NextAction::Finish | NextAction::Restart => {
                     cursors.set(id, None);
                     file.end();
                     return Ok(next);
                 }
             }
-            drop(held);
-            self.pace()?;
+            drop(guard);
+            self.throttle()?;
         }
-        Ok(Next::Finish)
+        Ok(NextAction::Finish)
     }
 
-    /// An object that the secondary does not know yet. What is gone it is told.
-    fn open(&mut self, id: ObjectId) -> Result<Option<(Arc<OpenObject>, Stat)>, ResyncError> {
+    /// Opens an object that is not in sync yet. Returns `None` if it is in sync or no longer
+    /// exists; in the latter case the secondary is notified.
+    fn open_dirty(&mut self, id: ObjectId) -> Result<Option<(Arc<OpenObject>, Stat)>, ResyncError> {
         let (volume, objects) = (self.volume, &self.volume.objects);
-        if volume.content_known(id, self.epoch) {
+        if volume.content_in_sync(id, self.epoch) {
             return Ok(None);
         }
         let open = || {
-            let live = objects.for_reading(id)?;
-            let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
+            let object = objects.open_for_reading(id)?;
+            let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
             objects.times.overlay(id, &mut stat);
-            Ok((live, stat))
+            Ok((object, stat))
         };
-        let found = if volume.stays(id) {
+        let found = if volume.is_unreplicated(id) {
             None
         } else {
-            Self::unless_gone(id, open())?
+            Self::none_if_gone(id, open())?
         };
         if found.is_none() {
-            self.gone(id)?;
+            self.send_gone(id)?;
         }
         Ok(found)
     }
 
-    /// Its attributes, and then the secondary knows the object.
-    fn finish(&mut self, id: ObjectId, live: &OpenObject, stat: &Stat) -> Result<(), ResyncError> {
-        self.meta(id, live, stat)?;
+    /// Sends the attributes of the object and marks it as in sync.
+    fn finish_object(
+        &mut self,
+        id: ObjectId,
+        object: &OpenObject,
+        stat: &Stat,
+    ) -> Result<(), ResyncError> {
+        self.send_attributes(id, object, stat)?;
         self.volume
             .objects
             .table
-            .change(id, |entry| entry.content_epoch = self.epoch);
+            .update(id, |entry| entry.content_epoch = self.epoch);
         Ok(())
     }
 
-    /// Compares the beginning of a range, and sends what differs, unless finer digests have to tell more.
-    fn compare(
+    /// Compares the first chunk of a range and sends the differences, unless fine digests are
+    /// needed first.
+    fn compare_chunk(
         &mut self,
         id: ObjectId,
-        file: &mut File,
-        live: &OpenObject,
+        file: &mut FileSync,
+        object: &OpenObject,
         (from, to): Range,
     ) -> Result<(), ResyncError> {
-        let local = |why| ResyncError::Local(id, why);
-        // A long hole at once, anything else by pieces.
-        let data = next_data(live, from).map_err(local)?.unwrap_or(to).min(to);
-        let until = to.min((data - data % COMPARE_BLOCK as u64).max(from) + RESYNC_PIECE as u64);
-        let (mut todo, mut unsure, mut at) = (Vec::new(), Vec::new(), from);
-        digest::blocks(live, from, until - from, COMPARE_BLOCK, |offset, data| {
+        let local_error = |err| ResyncError::Local(id, err);
+        // A leading hole is covered in one step, however long it is. Data is processed one chunk at
+        // a time.
+        let data = next_data(object, from)
+            .map_err(local_error)?
+            .unwrap_or(to)
+            .min(to);
+        let until = to.min((data - data % COMPARE_BLOCK as u64).max(from) + RESYNC_CHUNK as u64);
+        let (mut repair, mut needs_refinement, mut at) = (Vec::new(), Vec::new(), from);
+        digest::for_each_block(object, from, until - from, COMPARE_BLOCK, |offset, data| {
             if offset > at {
-                todo.push(Todo::Hole(at, offset - at));
+                repair.push(RepairOp::Hole(at, offset - at));
             }
             at = offset + data.len() as u64;
-            match file.judge(offset, data) {
-                Judgement::Same => {}
-                Judgement::Differs => todo.push(Todo::Block(offset, data.to_vec())),
-                Judgement::Unsure => unsure.push(offset),
+            match file.compare_block(offset, data) {
+                BlockComparison::Same => {}
+                BlockComparison::Differs => repair.push(RepairOp::Block(offset, data.to_vec())),
+                BlockComparison::NeedsRefinement => needs_refinement.push(offset),
             }
         })
-        .map_err(local)?;
+        .map_err(local_error)?;
         if until > at {
-            todo.push(Todo::Hole(at, until - at));
+            repair.push(RepairOp::Hole(at, until - at));
         }
-        if !file.compared(until, unsure) {
+        if !file.record_compared(until, needs_refinement) {
             return Ok(());
         }
-        let before = self.progress.bytes.2.load(Relaxed);
-        for todo in todo {
-            match todo {
-                Todo::Hole(offset, length) if file.lacks_hole(offset, length) => {
-                    self.punch(id, offset, length)?
+        let sent_before = self.progress.bytes.2.load(Relaxed);
+        for repair in repair {
+            match repair {
+                RepairOp::Hole(offset, length) if file.needs_hole_punch(offset, length) => {
+                    self.send_hole(id, offset, length)?
                 }
-                Todo::Hole(..) => {}
-                Todo::Block(offset, data) => self.block(id, file, live, offset, &data)?,
+                RepairOp::Hole(..) => {}
+                RepairOp::Block(offset, data) => {
+                    self.send_block(id, file, object, offset, &data)?
+                }
             }
         }
-        self.contents
-            .density
-            .note(until - from, self.progress.bytes.2.load(Relaxed) - before);
+        self.contents.density.record(
+            until - from,
+            self.progress.bytes.2.load(Relaxed) - sent_before,
+        );
         self.progress.bytes.1.fetch_add(until - from, Relaxed);
         Ok(())
     }
 
-    fn punch(&mut self, id: ObjectId, offset: u64, length: u64) -> Result<(), ResyncError> {
+    fn send_hole(&mut self, id: ObjectId, offset: u64, length: u64) -> Result<(), ResyncError> {
         let op = Op {
             offset,
             aux: PUNCH,
@@ -227,51 +256,61 @@ impl Sync<'_> {
         self.push(&op, false).map(drop)
     }
 
-    /// One block that differs: its data is sent as far as it does, its holes stay holes.
-    fn block(
+    /// Sends a block that differs, or only its differing parts if fine digests are available. Holes
+    /// are preserved.
+    fn send_block(
         &mut self,
         id: ObjectId,
-        file: &File,
-        live: &OpenObject,
+        file: &FileSync,
+        object: &OpenObject,
         offset: u64,
         data: &[u8],
     ) -> Result<(), ResyncError> {
         if !file.is_refined(offset) {
-            return self.data(id, live, offset, data, file.is_occupied(offset));
+            return self.send_data(id, object, offset, data, file.remote_may_have_data(offset));
         }
-        let mut here: Vec<Digest> = vec![digest::HOLE; data.len().div_ceil(COMPARE_FINE)];
-        digest::blocks(live, offset, data.len() as u64, COMPARE_FINE, |at, part| {
-            here[(at - offset) as usize / COMPARE_FINE] = digest::of(part);
-        })
-        .map_err(|why| ResyncError::Local(id, why))?;
-        for (from, to) in file.differing(offset, &here) {
+        let mut local_digests: Vec<Digest> = vec![digest::HOLE; data.len().div_ceil(COMPARE_FINE)];
+        digest::for_each_block(
+            object,
+            offset,
+            data.len() as u64,
+            COMPARE_FINE,
+            |at, part| {
+                local_digests[(at - offset) as usize / COMPARE_FINE] = digest::block_digest(part);
+            },
+        )
+        .map_err(|err| ResyncError::Local(id, err))?;
+        for (from, to) in file.differing_ranges(offset, &local_digests) {
             let part = &data[(from - offset) as usize..data.len().min((to - offset) as usize)];
-            self.data(id, live, from, part, true)?;
+            self.send_data(id, object, from, part, true)?;
         }
         Ok(())
     }
 
-    fn data(
+    fn send_data(
         &mut self,
         id: ObjectId,
-        live: &OpenObject,
+        object: &OpenObject,
         offset: u64,
         data: &[u8],
         occupied: bool,
     ) -> Result<(), ResyncError> {
-        let local = |why| ResyncError::Local(id, why);
+        let local_error = |err| ResyncError::Local(id, err);
         let end = offset + data.len() as u64;
         let mut at = offset;
         while at < end {
-            let begin = next_data(live, at).map_err(local)?.unwrap_or(end).min(end);
+            let begin = next_data(object, at)
+                .map_err(local_error)?
+                .unwrap_or(end)
+                .min(end);
             if begin > at && occupied {
-                self.punch(id, at, begin - at)?;
+                self.send_hole(id, at, begin - at)?;
             }
             if begin == end {
                 break;
             }
-            let hole = next_hole(live, begin).map_err(local)?.min(end);
-            self.write(
+            let hole = next_hole(object, begin).map_err(local_error)?.min(end);
+            self.send_write(
                 id,
                 begin,
                 &data[(begin - offset) as usize..(hole - offset) as usize],
@@ -281,7 +320,7 @@ impl Sync<'_> {
         Ok(())
     }
 
-    fn write(&mut self, id: ObjectId, offset: u64, data: &[u8]) -> Result<(), ResyncError> {
+    fn send_write(&mut self, id: ObjectId, offset: u64, data: &[u8]) -> Result<(), ResyncError> {
         self.progress.bytes.2.fetch_add(data.len() as u64, Relaxed);
         self.push(
             &Op {
@@ -294,58 +333,65 @@ impl Sync<'_> {
         .map(drop)
     }
 
-    /// Sends the beginning of a range without comparing.
-    fn plain(
+    /// Sends the first chunk of a range without comparing it.
+    fn send_uncompared(
         &mut self,
         id: ObjectId,
-        file: &mut File,
-        live: &OpenObject,
+        file: &mut FileSync,
+        object: &OpenObject,
         (from, to): Range,
     ) -> Result<(), ResyncError> {
-        let local = |why| ResyncError::Local(id, why);
-        let data = next_data(live, from).map_err(local)?.unwrap_or(to).min(to);
-        if data > from && file.is_occupied(from) {
-            self.punch(id, from, data - from)?;
+        let local_error = |err| ResyncError::Local(id, err);
+        let data = next_data(object, from)
+            .map_err(local_error)?
+            .unwrap_or(to)
+            .min(to);
+        if data > from && file.remote_may_have_data(from) {
+            self.send_hole(id, from, data - from)?;
         }
-        let until = next_hole(live, data)
-            .map_err(local)?
+        let until = next_hole(object, data)
+            .map_err(local_error)?
             .min(to)
-            .min(data + RESYNC_PIECE as u64);
+            .min(data + RESYNC_CHUNK as u64);
         let mut reached = data;
         if data < until {
             let mut buffer = std::mem::take(&mut self.buffer);
             buffer.resize((until - data) as usize, 0);
-            let got = read_fully(live.as_fd(), data, &mut buffer).map_err(local)?;
-            self.write(id, data, &buffer[..got])?;
-            reached = if got == buffer.len() { until } else { to };
+            let bytes_read = read_fully(object.as_fd(), data, &mut buffer).map_err(local_error)?;
+            self.send_write(id, data, &buffer[..bytes_read])?;
+            reached = if bytes_read == buffer.len() {
+                until
+            } else {
+                to
+            };
             self.buffer = buffer;
         }
         self.progress.bytes.1.fetch_add(reached - from, Relaxed);
-        file.sent(reached);
+        file.record_sent(reached);
         Ok(())
     }
 
-    pub(super) fn meta(
+    pub(super) fn send_attributes(
         &mut self,
         id: ObjectId,
-        live: &OpenObject,
+        object: &OpenObject,
         stat: &Stat,
     ) -> Result<(), ResyncError> {
-        let Some(xattrs) = Self::unless_gone(id, read_xattrs(live.as_fd()))? else {
+        let Some(xattrs) = Self::none_if_gone(id, read_xattrs(object.as_fd()))? else {
             return Ok(());
         };
-        let file = live.kind == Kind::File;
-        let flags = if file || live.kind == Kind::Directory {
-            flags::get(live)
+        let is_file = object.kind == Kind::File;
+        let flags = if is_file || object.kind == Kind::Directory {
+            flags::get(object)
         } else {
             None
         };
-        let (xattrs, large) = split_large(xattrs);
+        let (xattrs, large) = split_large_xattrs(xattrs);
         let body = SyncMeta {
             mode: stat.st_mode,
             uid: stat.st_uid,
             gid: stat.st_gid,
-            size: file.then_some(stat.st_size as u64),
+            size: is_file.then_some(stat.st_size as u64),
             xattrs,
             flags,
         };
@@ -372,27 +418,29 @@ impl Sync<'_> {
 
 type Xattrs = Vec<(op::Bytes, op::Bytes)>;
 
-/// What fits into the body of one frame, and what travels by itself: some file systems keep many large values.
-fn split_large(xattrs: Xattrs) -> (Xattrs, Xattrs) {
-    let mut room = FRAME_BODY / 4;
+/// Splits extended attributes into those that fit in the body of one frame and those that must be
+/// sent individually. Some file systems allow many large values.
+fn split_large_xattrs(xattrs: Xattrs) -> (Xattrs, Xattrs) {
+    let mut capacity = FRAME_BODY / 4;
     xattrs.into_iter().partition(|(name, value)| {
         let size = name.len() + value.len() + 16;
-        let fits = size <= room;
-        room -= if fits { size } else { 0 };
+        let fits = size <= capacity;
+        capacity -= if fits { size } else { 0 };
         fits
     })
 }
 
-// Rounds of content: what is asked together, and asked ahead of what is being sent.
+// Rounds batch the queries for many objects and are pipelined ahead of the data that is being sent.
 
-impl Sync<'_> {
-    /// The next round, with its question answered; others are asked ahead meanwhile.
+impl ResyncSource<'_> {
+    /// Returns the next round once the response to its query has arrived. The queries for the
+    /// following rounds are sent first.
     pub(super) fn next_round(
         &mut self,
-        ask: &mut dyn BulkChannel,
+        bulk: &mut dyn BulkChannel,
     ) -> Result<Option<Round>, ResyncError> {
-        while self.contents.rounds.len() <= RESYNC_AHEAD {
-            let Some(round) = self.make_round(ask)? else {
+        while self.contents.rounds.len() <= RESYNC_PIPELINE_DEPTH {
+            let Some(round) = self.build_round(bulk)? else {
                 break;
             };
             self.contents.rounds.push_back(round);
@@ -404,230 +452,276 @@ impl Sync<'_> {
             .parts
             .first()
             .map(|part| part.id)
-            .or(round.glances.first().map(|glance| glance.id));
-        *self.progress.doing.lock() = Doing::Content(first.unwrap_or_default());
-        if let Some((number, places)) = round.asked.take() {
-            match self.answer(ask, number)? {
-                Said::Digests(said) if said.len() == places.len() => {
-                    said.iter().zip(places).for_each(|(said, (part, from))| {
-                        round.parts[part].there.enter(from, said, COMPARE_BLOCK)
-                    });
+            .or(round.stat_checks.first().map(|check| check.id));
+        *self.progress.activity.lock() = ResyncActivity::Content(first.unwrap_or_default());
+        if let Some((query_id, locations)) = round.query.take() {
+            match self.await_response(bulk, query_id)? {
+                QueryResult::Digests(response) if response.len() == locations.len() => {
+                    response
+                        .iter()
+                        .zip(locations)
+                        .for_each(|(response, (part, from))| {
+                            round.parts[part]
+                                .remote
+                                .record(from, response, COMPARE_BLOCK)
+                        });
                 }
-                Said::Stats(said) if said.len() == round.glances.len() => {
-                    said.into_iter()
-                        .zip(&mut round.glances)
-                        .for_each(|(stats, glance)| glance.there = stats);
+                QueryResult::Stats(response) if response.len() == round.stat_checks.len() => {
+                    response
+                        .into_iter()
+                        .zip(&mut round.stat_checks)
+                        .for_each(|(stats, check)| check.remote_stat = stats);
                 }
-                _ => return Err(ResyncError::nonsense()),
+                _ => return Err(ResyncError::unexpected_response()),
             }
         }
         Ok(Some(round))
     }
 
-    /// Whether no round is under way.
-    pub(super) fn between_rounds(&self) -> bool {
-        self.contents.rounds.is_empty() && self.contents.large.is_none()
+    /// Returns true if no round is in flight and no file is waiting for its next part.
+    pub(super) fn is_between_rounds(&self) -> bool {
+        self.contents.rounds.is_empty() && self.contents.continued.is_none()
     }
 
-    fn make_round(&mut self, ask: &mut dyn BulkChannel) -> Result<Option<Round>, ResyncError> {
-        let glance = self.scope.everything && !self.plan.hash;
-        let (mut round, mut pieces, mut places, mut bytes) =
+    fn build_round(&mut self, bulk: &mut dyn BulkChannel) -> Result<Option<Round>, ResyncError> {
+        let stat_check = self.scope.everything && !self.plan.hash;
+        let (mut round, mut chunks, mut locations, mut bytes) =
             (Round::default(), Vec::new(), Vec::new(), 0);
-        // A file that does not fit ends it: of each there is one part in a round.
-        while round.parts.len() + round.glances.len() < RESYNC_ROUND && bytes < RESYNC_ROUND_BYTES {
-            let most = RESYNC_ROUND_BYTES - bytes;
-            let found = if let Some(id) = self.contents.large.take() {
-                Some(match self.volume.objects.for_reading(id) {
-                    Ok(live) => self.next_part(id, &live, most),
-                    // Gone, or found out when it is sent.
-                    Err(_) => self.contents.files.entry(id.0).or_default().rest(id),
+        // A file that does not fit ends the round, because a round holds at most one part of each
+        // file.
+        while round.parts.len() + round.stat_checks.len() < RESYNC_ROUND
+            && bytes < RESYNC_ROUND_BYTES
+        {
+            let max_bytes = RESYNC_ROUND_BYTES - bytes;
+            let found = if let Some(id) = self.contents.continued.take() {
+                Some(match self.volume.objects.open_for_reading(id) {
+                    Ok(object) => self.next_part(id, &object, max_bytes),
+                    // The file was removed, or the error recurs and is handled when it is sent.
+                    Err(_) => self
+                        .contents
+                        .files
+                        .entry(id.0)
+                        .or_default()
+                        .take_remaining(id),
                 })
             } else if let Some((id, size)) = self.contents.differing.pop_front() {
-                self.begin_object(id, size, most)?
-            } else if glance && !pieces.is_empty() {
-                // Questions of one kind in a round.
+                self.begin_object(id, size, max_bytes)?
+            } else if stat_check && !chunks.is_empty() {
+                // A round has only one kind of query.
                 break;
-            } else if let Some((id, size)) = self.contents.listed.pop_front() {
-                let file =
-                    self.volume.objects.table.look(id, |entry| entry.kind) == Some(Kind::File);
-                if glance
-                    && file
-                    && !self.empty.contains(id)
+            } else if let Some((id, size)) = self.contents.queued.pop_front() {
+                let is_file = self.volume.objects.table.with_entry(id, |entry| entry.kind)
+                    == Some(Kind::File);
+                if stat_check
+                    && is_file
+                    && !self.empty_on_secondary.contains(id)
                     && !self.contents.files.contains_key(&id.0)
                 {
-                    round.glances.push(Glance {
+                    round.stat_checks.push(StatCheck {
                         id,
                         size,
-                        there: None,
+                        remote_stat: None,
                     });
                     continue;
                 }
-                self.begin_object(id, size, most)?
+                self.begin_object(id, size, max_bytes)?
             } else {
                 break;
             };
             let Some(part) = found else {
-                self.pace()?;
+                self.throttle()?;
                 continue;
             };
             bytes += part.bytes;
-            if self.worth_asking(&part) {
-                for (from, to) in pieces_of(&part.ranges) {
-                    pieces.push((part.id, from, (to - from) as u32));
-                    places.push((round.parts.len(), from));
+            if self.should_request_digests(&part) {
+                for (from, to) in query_chunks(&part.ranges) {
+                    chunks.push((part.id, from, (to - from) as u32));
+                    locations.push((round.parts.len(), from));
                 }
             }
             round.parts.push(part);
-            if self.contents.large.is_some() {
+            if self.contents.continued.is_some() {
                 break;
             }
         }
-        let question = if !pieces.is_empty() {
-            Question::Digests {
+        let request = if !chunks.is_empty() {
+            QueryRequest::Digests {
                 block: COMPARE_BLOCK as u32,
-                pieces,
+                ranges: chunks,
             }
-        } else if !round.glances.is_empty() {
-            Question::Stats(round.glances.iter().map(|glance| glance.id).collect())
+        } else if !round.stat_checks.is_empty() {
+            QueryRequest::Stats(
+                round
+                    .stat_checks
+                    .iter()
+                    .map(|stat_check| stat_check.id)
+                    .collect(),
+            )
         } else {
             return Ok((!round.parts.is_empty()).then_some(round));
         };
-        round.asked = Some((self.ask(ask, question, self.named)?, places));
+        round.query = Some((self.send_query(bulk, request, self.query_after)?, locations));
         Ok(Some(round))
     }
 
-    /// What can be sent without asking costs no question: what the secondary does not have, what is no larger
-    /// than a digest is worth and known to differ, and what most likely differs throughout.
-    fn worth_asking(&mut self, part: &Part) -> bool {
+    /// Returns true if digests should be requested for `part`. They are skipped for data that the
+    /// secondary does not have, for dirty data no larger than one fine block, and for data that
+    /// most likely differs throughout.
+    fn should_request_digests(&mut self, part: &Part) -> bool {
         let bytes = part.ranges.iter().map(|(from, to)| to - from).sum();
         let Some(file) = self.contents.files.get(&part.id.0) else {
             return false;
         };
-        let small = !self.scope.everything && part.last && file.marked <= COMPARE_FINE as u64;
-        !file.empty && !part.ranges.is_empty() && !small && !self.contents.density.passes(bytes)
+        let is_small =
+            !self.scope.everything && part.is_last && file.dirty_bytes <= COMPARE_FINE as u64;
+        !file.is_remote_empty
+            && !part.ranges.is_empty()
+            && !is_small
+            && !self.contents.density.try_skip_comparison(bytes)
     }
 
-    /// Its first part; none if there is nothing to do any more.
+    /// Starts the transfer of an object and returns its first part, or `None` if nothing remains to
+    /// be done.
     fn begin_object(
         &mut self,
         id: ObjectId,
         size: u64,
-        most: u64,
+        max_bytes: u64,
     ) -> Result<Option<Part>, ResyncError> {
         let volume = self.volume;
-        // Under another name it was here before, or it was born known. What is under way is not begun a second time: if its data was
-        // shifted meanwhile, it is among what has arrived.
-        let mut gone = self.is_gone(id);
-        if !gone
-            && !volume.content_known(id, self.epoch)
+        // The object may be in sync already: it was sent under another name, or created in sync. A
+        // transfer in progress is not started twice; if its data was shifted in the meantime, the
+        // object is in the resync queue again.
+        let mut is_removed = self.is_gone(id);
+        if !is_removed
+            && !volume.content_in_sync(id, self.epoch)
             && !self.contents.files.contains_key(&id.0)
         {
-            if volume.objects.table.look(id, |entry| entry.kind) != Some(Kind::File) {
-                return Ok(Some(self.contents.files.entry(id.0).or_default().rest(id)));
+            if volume.objects.table.with_entry(id, |entry| entry.kind) != Some(Kind::File) {
+                return Ok(Some(
+                    self.contents
+                        .files
+                        .entry(id.0)
+                        .or_default()
+                        .take_remaining(id),
+                ));
             }
-            let whole = self.scope.unknown(id);
-            // Whoever has to begin again finds something there.
-            if whole && self.empty.remove(id) {
-                let file = self.contents.files.entry(id.0).or_insert(File::new(
-                    whole,
+            let fully_dirty = self.scope.is_fully_dirty(id);
+            // The entry is consumed here: if the transfer has to restart, the secondary's file is
+            // no longer empty.
+            if fully_dirty && self.empty_on_secondary.remove(id) {
+                let file = self.contents.files.entry(id.0).or_insert(FileSync::new(
+                    fully_dirty,
                     true,
                     u64::MAX,
                     vec![(0, u64::MAX)],
                 ));
-                return Ok(Some(file.rest(id)));
+                return Ok(Some(file.take_remaining(id)));
             }
-            if let Some(live) = Self::unless_gone(id, volume.objects.for_reading(id))? {
-                let now = rustix::fs::fstat(&*live)
-                    .map_err(|why| ResyncError::Local(id, why))?
+            if let Some(object) = Self::none_if_gone(id, volume.objects.open_for_reading(id))? {
+                let current_size = rustix::fs::fstat(&*object)
+                    .map_err(|err| ResyncError::Local(id, err))?
                     .st_size as u64;
-                // To their ends: the file may grow into them.
-                let marked = || {
+                // The extents are not clipped to the file size, because the file may grow into
+                // them.
+                let dirty_extents = || {
                     self.scope
                         .extents(id)
                         .iter()
-                        .map(|at| (*at, at + JOURNAL_EXTENT))
+                        .map(|at| (*at, at + ACTIVITY_LOG_EXTENT))
                         .collect()
                 };
-                let file = File::new(
-                    whole,
+                let file = FileSync::new(
+                    fully_dirty,
                     false,
-                    now,
-                    if whole { vec![(0, now)] } else { marked() },
+                    current_size,
+                    if fully_dirty {
+                        vec![(0, current_size)]
+                    } else {
+                        dirty_extents()
+                    },
                 );
                 self.contents.files.insert(id.0, file);
-                return Ok(Some(self.next_part(id, &live, most)));
+                return Ok(Some(self.next_part(id, &object, max_bytes)));
             }
-            gone = true;
+            is_removed = true;
         }
         self.progress.files.1.fetch_add(1, Relaxed);
         self.progress.bytes.1.fetch_add(size, Relaxed);
-        if gone {
-            self.gone(id).map(|()| None)
+        if is_removed {
+            self.send_gone(id).map(|()| None)
         } else {
             Ok(None)
         }
     }
 
-    fn next_part(&mut self, id: ObjectId, live: &OpenObject, most: u64) -> Part {
-        let data = |at| sys::next_data(live, at).ok().flatten().unwrap_or(u64::MAX);
-        let hole = |at| sys::next_hole(live, at).unwrap_or(u64::MAX);
+    fn next_part(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
+        let data = |at| {
+            sys::next_data(object, at)
+                .ok()
+                .flatten()
+                .unwrap_or(u64::MAX)
+        };
+        let hole = |at| sys::next_hole(object, at).unwrap_or(u64::MAX);
         let file = self.contents.files.entry(id.0).or_default();
-        let part = file.ask(id, most, data, hole);
-        self.contents.large = (!part.last).then_some(id);
+        let part = file.take_part(id, max_bytes, data, hole);
+        self.contents.continued = (!part.is_last).then_some(id);
         part
     }
 
-    /// Asks for finer digests of blocks that differ.
-    pub(super) fn refine(
+    /// Requests fine digests for the blocks that differ.
+    pub(super) fn request_fine_digests(
         &mut self,
-        ask: &mut dyn BulkChannel,
-        files: &mut [(ObjectId, File)],
+        bulk: &mut dyn BulkChannel,
+        files: &mut [(ObjectId, FileSync)],
     ) -> Result<(), ResyncError> {
         let blocks = files.iter().flat_map(|(id, file)| {
-            file.unsure
+            file.blocks_to_refine
                 .iter()
                 .map(|at| (*id, *at, COMPARE_BLOCK as u32))
         });
-        let pieces: Vec<_> = blocks.collect();
-        let count = pieces.len();
-        let number = self.ask(
-            ask,
-            Question::Digests {
+        let chunks: Vec<_> = blocks.collect();
+        let count = chunks.len();
+        let query_id = self.send_query(
+            bulk,
+            QueryRequest::Digests {
                 block: COMPARE_FINE as u32,
-                pieces,
+                ranges: chunks,
             },
-            self.named,
+            self.query_after,
         )?;
-        let said = match self.answer(ask, number)? {
-            Said::Digests(said) if said.len() == count => said,
-            _ => return Err(ResyncError::nonsense()),
+        let response = match self.await_response(bulk, query_id)? {
+            QueryResult::Digests(response) if response.len() == count => response,
+            _ => return Err(ResyncError::unexpected_response()),
         };
-        let mut said = said.iter();
+        let mut response = response.iter();
         files
             .iter_mut()
-            .for_each(|(_, file)| file.refined(&mut said));
+            .for_each(|(_, file)| file.add_fine_digests(&mut response));
         Ok(())
     }
 }
 
-/// Pieces that one digest answer covers each.
-fn pieces_of(ranges: &VecDeque<(u64, u64)>) -> Vec<(u64, u64)> {
-    // Long holes are no pieces: they are told as such.
-    let short = ranges
+/// Splits `ranges` into chunks that each fit in one digest response.
+fn query_chunks(ranges: &VecDeque<(u64, u64)>) -> Vec<(u64, u64)> {
+    // Long holes need no digests; they are sent as holes.
+    let short_ranges = ranges
         .iter()
         .filter(|(from, to)| to - from <= 2 * RESYNC_ROUND_BYTES);
-    let mut pieces: Vec<(u64, u64)> = Vec::new();
-    for &(from, to) in short {
-        for at in (from..to).step_by(RESYNC_QUESTION) {
-            let until = (at + RESYNC_QUESTION as u64).min(to);
-            match pieces.last_mut() {
-                // A hole and the data behind it are one piece.
-                Some((first, last)) if *last == at && until - *first <= RESYNC_QUESTION as u64 => {
+    let mut chunks: Vec<(u64, u64)> = Vec::new();
+    for &(from, to) in short_ranges {
+        for at in (from..to).step_by(RESYNC_QUERY_BYTES) {
+            let until = (at + RESYNC_QUERY_BYTES as u64).min(to);
+            match chunks.last_mut() {
+                // Merge a hole with the data that follows it.
+                Some((first, last))
+                    if *last == at && until - *first <= RESYNC_QUERY_BYTES as u64 =>
+                {
                     *last = until
                 }
-                _ => pieces.push((at, until)),
+                _ => chunks.push((at, until)),
             }
         }
     }
-    pieces
+    chunks
 }

@@ -1,9 +1,9 @@
-//! What content is, in blake3 digests of blocks: compared instead of sent, where that pays.
+//! BLAKE3 digests of file blocks. They let the nodes compare content instead of sending it.
 
 use crate::id::ObjectId;
 use crate::limits::{
-    COMPARE_BLOCK, COMPARE_FINE, DIRECT_ALIGN, RESYNC_PIECE, RESYNC_ROUND, RESYNC_ROUND_BYTES,
-    RESYNC_UNASKED,
+    COMPARE_BLOCK, COMPARE_FINE, DIRECT_ALIGN, RESYNC_CHUNK, RESYNC_MAX_UNCOMPARED, RESYNC_ROUND,
+    RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, Objects, mtime};
 use crate::op::{Bytes, Digests};
@@ -12,61 +12,67 @@ use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
-/// Digest of one block: enough of it that no two blocks of a replica have the same by chance.
+/// The truncated digest of one block. It is long enough to rule out accidental collisions within a
+/// replica.
 pub type Digest = [u8; 16];
 
-/// Size of a file of which nothing is known.
-pub const UNKNOWN: u64 = u64::MAX;
+/// The size reported for a file that could not be read.
+pub const UNKNOWN_SIZE: u64 = u64::MAX;
 
-/// Stands for a block without data: no content has this digest.
+/// The digest that stands for a block without data. No content hashes to this value.
 pub const HOLE: Digest = [0; 16];
 
-/// Digest of one block.
-pub fn of(block: &[u8]) -> Digest {
+/// Returns the digest of one block.
+pub fn block_digest(block: &[u8]) -> Digest {
     let mut digest = HOLE;
     digest.copy_from_slice(&blake3::hash(block).as_bytes()[..HOLE.len()]);
     digest
 }
 
-/// How the content of a file is read.
+/// A reader of file content.
 pub enum Reader<'a> {
-    /// As applications read it.
+    /// Reads through the page cache, as applications do.
     Cached(BorrowedFd<'a>),
-    /// From the disk.
+    /// Reads from the disk with `O_DIRECT`.
     Direct(OwnedFd),
 }
 
 impl<'a> Reader<'a> {
-    /// EINVAL or EOPNOTSUPP where the file system has no direct I/O.
-    pub fn of(fd: BorrowedFd<'a>, direct: bool) -> Sys<Reader<'a>> {
+    /// Creates a reader for `fd`.
+    ///
+    /// # Errors
+    /// `EINVAL` or `EOPNOTSUPP` if `direct` is set and the file system does not support direct I/O.
+    pub fn new(fd: BorrowedFd<'a>, direct: bool) -> Sys<Reader<'a>> {
         if !direct {
             return Ok(Reader::Cached(fd));
         }
         sys::reopen(fd, libc::O_RDONLY | libc::O_DIRECT).map(Reader::Direct)
     }
 
-    /// As [`blocks`]. Offset and block have to be multiples of [`DIRECT_ALIGN`] for direct reading.
-    pub fn blocks(
+    /// Like [`for_each_block`]. For direct I/O, `offset` and `block` must be multiples of
+    /// [`DIRECT_ALIGN`].
+    pub fn read_blocks(
         &self,
         offset: u64,
         length: u64,
         block: usize,
-        each: impl FnMut(u64, &[u8]),
+        visit: impl FnMut(u64, &[u8]),
     ) -> Sys<()> {
         match self {
-            Reader::Cached(fd) => blocks(*fd, offset, length, block, each),
+            Reader::Cached(fd) => for_each_block(*fd, offset, length, block, visit),
             Reader::Direct(fd) => {
-                // What is beyond the end of the range is read as well, and not given.
+                // Alignment may extend the read past the end of the range. The excess is not passed
+                // on.
                 let end = offset + length;
-                let mut each = each;
-                blocks_by(
+                let mut visit = visit;
+                for_each_block_with(
                     fd.as_fd(),
                     (offset, length.next_multiple_of(DIRECT_ALIGN as u64)),
                     block,
                     read_direct,
                     |at, data| {
                         if at < end {
-                            each(at, &data[..data.len().min((end - at) as usize)]);
+                            visit(at, &data[..data.len().min((end - at) as usize)]);
                         }
                     },
                 )
@@ -76,93 +82,97 @@ impl<'a> Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Digests of the blocks of a range.
+    /// Returns the digests of the blocks in a range.
     pub fn digests(&self, offset: u64, length: u64, block: usize) -> Sys<Vec<Digest>> {
         let mut digests = vec![HOLE; length.div_ceil(block as u64) as usize];
-        self.blocks(offset, length, block, |at, data| {
-            digests[(at - offset) as usize / block] = of(data)
+        self.read_blocks(offset, length, block, |at, data| {
+            digests[(at - offset) as usize / block] = block_digest(data)
         })?;
         Ok(digests)
     }
 }
 
-/// Reads until `into` is full or the file ends. Short only at the end: going on from there would not be aligned.
+/// Reads until `into` is full or the file ends. An unaligned short read is treated as the end of
+/// the file, because the next read would be unaligned.
 fn read_direct(fd: BorrowedFd<'_>, offset: u64, into: &mut [u8]) -> Sys<usize> {
     let mut done = 0;
     while done < into.len() {
         match rustix::io::pread(fd, &mut into[done..], offset + done as u64) {
-            Ok(got) if got == 0 || !got.is_multiple_of(DIRECT_ALIGN) => return Ok(done + got),
-            Ok(got) => done += got,
+            Ok(bytes_read) if bytes_read == 0 || !bytes_read.is_multiple_of(DIRECT_ALIGN) => {
+                return Ok(done + bytes_read);
+            }
+            Ok(bytes_read) => done += bytes_read,
             Err(Errno::INTR) => {}
-            Err(why) => return Err(why),
+            Err(err) => return Err(err),
         }
     }
     Ok(done)
 }
 
-/// Gives each block of `length` bytes from `offset` on that holds data to `each`, with its offset. Holes are not
-/// read, and zeros that take no space are not the zeros that do: a block without data is not given.
-pub fn blocks(
-    live: impl AsFd,
+/// Calls `visit` with the offset and data of each block that holds data in the `length` bytes from
+/// `offset`. Holes are skipped without being read, so a hole is distinguished from allocated zeros.
+pub fn for_each_block(
+    file: impl AsFd,
     offset: u64,
     length: u64,
     block: usize,
-    each: impl FnMut(u64, &[u8]),
+    visit: impl FnMut(u64, &[u8]),
 ) -> Sys<()> {
-    blocks_by(live.as_fd(), (offset, length), block, read_fully, each)
+    for_each_block_with(file.as_fd(), (offset, length), block, read_fully, visit)
 }
 
-/// The same by a reader that may want memory aligned to [`DIRECT_ALIGN`] bytes, and gets it.
-pub fn blocks_by(
-    live: BorrowedFd<'_>,
+/// Like [`for_each_block`], with a custom `read` function. Its buffer is aligned to
+/// [`DIRECT_ALIGN`] bytes.
+pub fn for_each_block_with(
+    file: BorrowedFd<'_>,
     (offset, length): (u64, u64),
     block: usize,
     read: impl Fn(BorrowedFd<'_>, u64, &mut [u8]) -> Sys<usize>,
-    mut each: impl FnMut(u64, &[u8]),
+    mut visit: impl FnMut(u64, &[u8]),
 ) -> Sys<()> {
-    let mut memory = MEMORY.take();
-    let read = by_pieces(live, (offset, length), block, &mut memory, read, &mut each);
-    MEMORY.set(memory);
+    let mut memory = READ_BUFFER.take();
+    let read = read_in_chunks(file, (offset, length), block, &mut memory, read, &mut visit);
+    READ_BUFFER.set(memory);
     read
 }
 
 thread_local! {
-    /// What is read into: fresh memory for each piece costs as much as hashing it.
-    static MEMORY: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
+    /// A reusable read buffer. Allocating one per chunk would cost as much as hashing the chunk.
+    static READ_BUFFER: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
 }
 
-fn by_pieces(
-    live: BorrowedFd<'_>,
+fn read_in_chunks(
+    file: BorrowedFd<'_>,
     (offset, length): (u64, u64),
     block: usize,
     memory: &mut Vec<u8>,
     read: impl Fn(BorrowedFd<'_>, u64, &mut [u8]) -> Sys<usize>,
-    each: &mut impl FnMut(u64, &[u8]),
+    visit: &mut impl FnMut(u64, &[u8]),
 ) -> Sys<()> {
     let end = offset + length;
     let mut at = offset;
     while at < end {
-        let Some(data) = next_data(live, at)?.filter(|data| *data < end) else {
+        let Some(data) = next_data(file, at)?.filter(|data| *data < end) else {
             return Ok(());
         };
         let first = (data - data % block as u64).max(at);
-        let run = next_hole(live, data)?.min(end);
-        // Whole blocks, and not more than a piece at a time.
-        let until = (run.next_multiple_of(block as u64))
+        let data_end = next_hole(file, data)?.min(end);
+        // Read whole blocks, at most one chunk at a time.
+        let until = (data_end.next_multiple_of(block as u64))
             .min(end)
             .min(first + (COMPARE_BLOCK * 16) as u64);
-        let wanted = (until - first) as usize;
-        let needed = wanted.next_multiple_of(DIRECT_ALIGN) + DIRECT_ALIGN;
+        let read_length = (until - first) as usize;
+        let needed = read_length.next_multiple_of(DIRECT_ALIGN) + DIRECT_ALIGN;
         if memory.len() < needed {
             memory.resize(needed, 0);
         }
         let pad = memory.as_ptr().align_offset(DIRECT_ALIGN).min(DIRECT_ALIGN);
-        let buffer = &mut memory[pad..pad + wanted];
-        let got = read(live, first, buffer)?;
-        for (number, piece) in buffer[..got].chunks(block).enumerate() {
-            each(first + (number * block) as u64, piece);
+        let buffer = &mut memory[pad..pad + read_length];
+        let bytes_read = read(file, first, buffer)?;
+        for (index, block_data) in buffer[..bytes_read].chunks(block).enumerate() {
+            visit(first + (index * block) as u64, block_data);
         }
-        if got < buffer.len() {
+        if bytes_read < buffer.len() {
             return Ok(());
         }
         at = until;
@@ -170,13 +180,14 @@ fn by_pieces(
     Ok(())
 }
 
-/// The secondary's digests of these pieces. What it cannot read may hold anything: the primary will send all of it.
-/// With `direct`, the blocks are read from the disk instead of the page cache.
-pub fn answer_from(
+/// Returns the secondary's digests of these chunks. A chunk that cannot be read is reported as
+/// unknown, and the primary then sends all of it. With `direct`, the blocks are read from the disk
+/// instead of the page cache.
+pub fn compute_digests(
     objects: &Objects,
     direct: bool,
     block: u32,
-    pieces: &[(ObjectId, u64, u32)],
+    chunks: &[(ObjectId, u64, u32)],
 ) -> Digests {
     crate::objects::credentials::as_root();
     let block = if block as usize == COMPARE_FINE {
@@ -184,59 +195,64 @@ pub fn answer_from(
     } else {
         COMPARE_BLOCK
     };
-    let mut room = 2 * RESYNC_ROUND_BYTES;
-    let mut piece = |id: ObjectId, offset: u64, length: u32| -> Sys<(u64, Bytes)> {
-        let live = objects.for_reading(id)?;
-        let source = Reader::of(live.as_fd(), direct)?;
-        let size = rustix::fs::fstat(&*live)?.st_size as u64;
-        // Whole blocks: the beginning of one says nothing of it.
+    let mut remaining = 2 * RESYNC_ROUND_BYTES;
+    let mut digest_chunk = |id: ObjectId, offset: u64, length: u32| -> Sys<(u64, Bytes)> {
+        let file = objects.open_for_reading(id)?;
+        let source = Reader::new(file.as_fd(), direct)?;
+        let size = rustix::fs::fstat(&*file)?.st_size as u64;
+        // Apply the limit in whole blocks: the digest of a partial block is useless.
         let length = u64::from(length)
-            .min(room - room % block as u64)
+            .min(remaining - remaining % block as u64)
             .min(size.saturating_sub(offset));
-        room -= length;
+        remaining -= length;
         Ok((size, pack(&source.digests(offset, length, block)?)))
     };
-    pieces
+    chunks
         .iter()
-        .map(|(id, offset, length)| piece(*id, *offset, *length).unwrap_or((UNKNOWN, Bytes::new())))
+        .map(|(id, offset, length)| {
+            digest_chunk(*id, *offset, *length).unwrap_or((UNKNOWN_SIZE, Bytes::new()))
+        })
         .collect()
 }
 
-/// Sizes and modification times, as far as the secondary has these files.
-pub fn stats(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<(u64, crate::id::Stamp)>> {
+/// Returns the size and modification time of each file, or `None` if the secondary does not have
+/// it.
+pub fn stat_files(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<(u64, crate::id::Timestamp)>> {
     crate::objects::credentials::as_root();
     let stat = |id: &ObjectId| {
-        let live = objects
-            .any_fd(*id)
+        let file = objects
+            .open_for_metadata(*id)
             .ok()
-            .filter(|live| live.kind == Kind::File)?;
-        let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH).ok()?;
+            .filter(|file| file.kind == Kind::File)?;
+        let mut stat = rustix::fs::statat(&*file, c"", AtFlags::EMPTY_PATH).ok()?;
         objects.times.overlay(*id, &mut stat);
         Some((stat.st_size as u64, mtime(&stat)))
     };
     ids.iter().take(RESYNC_ROUND).map(stat).collect()
 }
 
-/// Digests of consecutive blocks as they travel, as many as one piece has: how many (u16), one bit for each that has data, and the digests of
-/// those. Sparse files are mostly holes, and a hole costs a bit.
+/// Encodes the digests of the consecutive blocks of one chunk for the wire: the count (`u16`), a
+/// bitmap of the blocks that have data, and the digests of those blocks. Sparse files consist
+/// mostly of holes, and a hole costs only one bit.
 pub fn pack(digests: &[Digest]) -> Bytes {
     let Ok(count @ 1..) = u16::try_from(digests.len()) else {
         return Bytes::new();
     };
     let mut bits = vec![0; digests.len().div_ceil(8)];
     let mut data = Vec::new();
-    for (number, digest) in digests
+    for (index, digest) in digests
         .iter()
         .enumerate()
         .filter(|(_, digest)| **digest != HOLE)
     {
-        bits[number / 8] |= 1 << (number % 8);
+        bits[index / 8] |= 1 << (index % 8);
         data.extend(digest);
     }
     Bytes::from([&count.to_le_bytes()[..], &bits, &data].concat())
 }
 
-/// The digests; of what is no such answer, as many as are sure. What is missing may hold anything.
+/// Decodes the output of [`pack`]. For truncated or invalid input, returns only the digests that
+/// are certain. The caller must treat the missing blocks as unknown.
 pub fn unpack(packed: &[u8]) -> Vec<Digest> {
     let Some((count, rest)) = packed.split_first_chunk() else {
         return Vec::new();
@@ -246,8 +262,8 @@ pub fn unpack(packed: &[u8]) -> Vec<Digest> {
         return Vec::new();
     };
     let mut digests = Vec::with_capacity(count);
-    for number in 0..count {
-        if bits[number / 8] & 1 << (number % 8) == 0 {
+    for index in 0..count {
+        if bits[index / 8] & 1 << (index % 8) == 0 {
             digests.push(HOLE);
             continue;
         }
@@ -260,62 +276,67 @@ pub fn unpack(packed: &[u8]) -> Vec<Digest> {
     digests
 }
 
-// Whether comparing pays. Where nearly everything differs, both nodes read all of it, some of it twice, to find out what was
-// already clear; so, after much that differed, as much and more is sent without asking, and then it is asked again.
+// A heuristic that decides whether comparing is worthwhile. If nearly everything differs, both
+// nodes read all of the data, some of it twice, for no gain. So after a stretch that differed, a
+// growing amount is sent without comparing, and then the comparison resumes.
 //
-// What must hold: where it ends that nearly everything differs, no more is sent in vain than differed before, nor than
-// `RESYNC_UNASKED`.
+// Invariant: when the differing region ends, the data sent unnecessarily exceeds neither the amount
+// that differed before nor `RESYNC_MAX_UNCOMPARED`.
 
-/// Of content that was compared, from this share on nearly everything differs.
+/// The fraction of compared bytes from which a round counts as almost entirely different.
 const NEARLY_ALL: (u64, u64) = (15, 16);
 
-/// What the rounds so far have shown.
+/// Tracks how much of the recently compared content differed.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Density {
-    /// In this round, bytes.
+pub struct DiffDensity {
+    /// The bytes compared in the current round.
     compared: u64,
     sent: u64,
-    /// How much is sent without asking after the next round in which nearly all differs.
-    trust: u64,
-    /// How much of that is left.
-    unasked: u64,
+    /// The current allowance of bytes to send without comparing. It doubles while nearly everything
+    /// differs.
+    allowance: u64,
+    /// The unused part of the allowance.
+    remaining_allowance: u64,
 }
 
-impl Density {
-    /// So many bytes were compared, and of those so many had to be sent.
-    pub fn note(&mut self, compared: u64, sent: u64) {
+impl DiffDensity {
+    /// Records that `compared` bytes were compared and that `sent` of them had to be sent.
+    pub fn record(&mut self, compared: u64, sent: u64) {
         self.compared += compared;
         self.sent += sent;
     }
 
-    /// All of a round was looked at.
+    /// Updates the allowance at the end of a round.
     pub fn end_round(&mut self) {
         let (compared, sent) = (
             std::mem::take(&mut self.compared),
             std::mem::take(&mut self.sent),
         );
-        if compared < RESYNC_PIECE as u64 {
+        if compared < RESYNC_CHUNK as u64 {
             return;
         }
         if sent * NEARLY_ALL.1 < compared * NEARLY_ALL.0 {
-            (self.trust, self.unasked) = (0, 0);
+            (self.allowance, self.remaining_allowance) = (0, 0);
             return;
         }
-        // Rounds that were asked ahead tell nothing new.
-        if self.unasked < RESYNC_PIECE as u64 {
-            self.trust = (self.trust * 2).clamp(RESYNC_ROUND_BYTES.min(sent), RESYNC_UNASKED);
-            self.unasked = self.trust;
+        // While allowance remains, this round was requested before it was granted and adds no
+        // information.
+        if self.remaining_allowance < RESYNC_CHUNK as u64 {
+            self.allowance =
+                (self.allowance * 2).clamp(RESYNC_ROUND_BYTES.min(sent), RESYNC_MAX_UNCOMPARED);
+            self.remaining_allowance = self.allowance;
         }
     }
 
-    /// Takes a piece of a file from what need not be asked for; false: ask. Small ones are always asked for: together they
-    /// are cheap, and tell little of each other.
-    pub fn passes(&mut self, bytes: u64) -> bool {
-        let passes = bytes >= RESYNC_PIECE as u64 && bytes <= self.unasked;
-        if passes {
-            self.unasked -= bytes;
+    /// Charges `bytes` to the allowance and returns true if they may be sent without comparing.
+    /// Small parts are always compared: their queries are cheap when batched, and one small file
+    /// predicts little about another.
+    pub fn try_skip_comparison(&mut self, bytes: u64) -> bool {
+        let can_skip = bytes >= RESYNC_CHUNK as u64 && bytes <= self.remaining_allowance;
+        if can_skip {
+            self.remaining_allowance -= bytes;
         }
-        passes
+        can_skip
     }
 }
 
@@ -327,7 +348,7 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     #[test]
-    fn holes_are_not_the_zeros_that_are_written() {
+    fn holes_differ_from_written_zeros() {
         testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let file = std::fs::File::create(temp.path().join("file")).unwrap();
@@ -346,7 +367,7 @@ mod tests {
         let id = objects
             .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
             .unwrap();
-        let answers = answer_from(
+        let responses = compute_digests(
             &objects,
             false,
             block as u32,
@@ -356,35 +377,35 @@ mod tests {
                 (ObjectId(99), 0, 1),
             ],
         );
-        let (size, digests) = &answers[0];
+        let (size, digests) = &responses[0];
         let expected = [
             HOLE,
             HOLE,
             HOLE,
-            of(&[7; COMPARE_BLOCK]),
+            block_digest(&[7; COMPARE_BLOCK]),
             HOLE,
-            of(&[0; COMPARE_BLOCK]),
+            block_digest(&[0; COMPARE_BLOCK]),
             HOLE,
-            of(b"end"),
+            block_digest(b"end"),
         ];
         assert_eq!(*size, 7 * block + 3);
         assert_eq!(unpack(digests), expected);
-        assert_eq!(answers[1], (7 * block + 3, Bytes::new()));
-        assert_eq!(answers[2].0, UNKNOWN);
+        assert_eq!(responses[1], (7 * block + 3, Bytes::new()));
+        assert_eq!(responses[2].0, UNKNOWN_SIZE);
     }
 
     #[test]
-    fn a_hole_costs_a_bit() {
+    fn packed_hole_takes_one_bit() {
         let mut digests = [HOLE; 64];
         assert_eq!(pack(&digests).len(), 2 + 8);
-        digests[40] = of(b"data");
+        digests[40] = block_digest(b"data");
         assert_eq!(pack(&digests).len(), 2 + 8 + 16);
         assert!(pack(&[]).is_empty() && unpack(&[]).is_empty());
     }
 
     #[test]
-    fn what_is_cut_off_is_not_taken_for_a_hole() {
-        let digests = [of(b"one"), HOLE, of(b"two"), HOLE];
+    fn truncated_digests_are_not_read_as_holes() {
+        let digests = [block_digest(b"one"), HOLE, block_digest(b"two"), HOLE];
         let packed = pack(&digests);
         assert_eq!(unpack(&packed[..packed.len() - 1]), digests[..2]);
         assert!(unpack(&packed[..2]).is_empty());
@@ -393,71 +414,72 @@ mod tests {
 
     proptest! {
         #[test]
-        fn comes_back(data in proptest::collection::vec(proptest::option::of(1_u8..), 0..300)) {
+        fn pack_and_unpack_round_trip(data in proptest::collection::vec(proptest::option::of(1_u8..), 0..300)) {
             let digests: Vec<Digest> = data.into_iter().map(|data| data.map_or(HOLE, |byte| [byte; 16])).collect();
             prop_assert_eq!(unpack(&pack(&digests)), digests);
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn unpack_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             unpack(&bytes);
         }
     }
 
     const ROUND: u64 = RESYNC_ROUND_BYTES;
 
-    /// Plays rounds of a file, of which `differs` tells each; returns the bytes that were asked for, and those sent in vain.
-    fn play(rounds: usize, differs: impl Fn(usize) -> bool) -> (u64, u64) {
-        let (mut density, mut asked, mut vain) = (Density::default(), 0, 0);
+    /// Simulates `rounds` rounds of one file, where `differs` decides whether a round differs.
+    /// Returns the bytes compared and the bytes sent unnecessarily.
+    fn simulate(rounds: usize, differs: impl Fn(usize) -> bool) -> (u64, u64) {
+        let (mut density, mut compared, mut wasted) = (DiffDensity::default(), 0, 0);
         for round in 0..rounds {
-            if density.passes(ROUND) {
-                vain += if differs(round) { 0 } else { ROUND };
+            if density.try_skip_comparison(ROUND) {
+                wasted += if differs(round) { 0 } else { ROUND };
             } else {
-                asked += ROUND;
-                density.note(ROUND, if differs(round) { ROUND } else { 0 });
+                compared += ROUND;
+                density.record(ROUND, if differs(round) { ROUND } else { 0 });
                 density.end_round();
             }
         }
-        (asked, vain)
+        (compared, wasted)
     }
 
     #[test]
-    fn what_differs_throughout_is_hardly_asked_for() {
-        let (asked, vain) = play(1024, |_| true);
-        assert!(asked < 1024 * ROUND / 16, "{asked}");
-        assert_eq!(vain, 0);
+    fn fully_different_file_is_rarely_compared() {
+        let (compared, wasted) = simulate(1024, |_| true);
+        assert!(compared < 1024 * ROUND / 16, "{compared}");
+        assert_eq!(wasted, 0);
     }
 
     #[test]
-    fn a_little_that_differs_is_always_asked_for() {
-        let mut density = Density::default();
+    fn partly_different_file_is_always_compared() {
+        let mut density = DiffDensity::default();
         for _ in 0..100 {
-            density.note(ROUND, ROUND * 9 / 10);
+            density.record(ROUND, ROUND * 9 / 10);
             density.end_round();
-            assert!(!density.passes(ROUND));
+            assert!(!density.try_skip_comparison(ROUND));
         }
     }
 
     #[test]
-    fn small_files_change_nothing() {
-        let mut density = Density::default();
-        density.note(4096, 4096);
+    fn small_files_do_not_affect_allowance() {
+        let mut density = DiffDensity::default();
+        density.record(4096, 4096);
         density.end_round();
-        assert!(!density.passes(ROUND));
-        density.note(ROUND, ROUND);
+        assert!(!density.try_skip_comparison(ROUND));
+        density.record(ROUND, ROUND);
         density.end_round();
         assert!(
-            !density.passes(RESYNC_PIECE as u64 - 1)
-                && density.passes(ROUND)
-                && !density.passes(ROUND)
+            !density.try_skip_comparison(RESYNC_CHUNK as u64 - 1)
+                && density.try_skip_comparison(ROUND)
+                && !density.try_skip_comparison(ROUND)
         );
     }
 
     proptest! {
         #[test]
-        fn no_more_in_vain_than_differed_before(differing in 0..600_usize, more in 0..600_usize) {
-            let (_, vain) = play(differing + more, |round| round < differing);
-            prop_assert!(vain <= (differing as u64 * ROUND).min(RESYNC_UNASKED), "{vain}");
+        fn wasted_bytes_never_exceed_differing_bytes(differing in 0..600_usize, more in 0..600_usize) {
+            let (_, wasted) = simulate(differing + more, |round| round < differing);
+            prop_assert!(wasted <= (differing as u64 * ROUND).min(RESYNC_MAX_UNCOMPARED), "{wasted}");
         }
     }
 }

@@ -1,161 +1,176 @@
-//! One file of a resync, as a machine without I/O: what is asked of the secondary, what is compared and sent next, when it is done.
+//! The resync of one file, as a state machine without I/O. It decides which digests to request,
+//! what to compare and send next, and when the file is done.
 //!
-//! *Asking* → *Comparing* → *Sending* → *Done*. A question covers a part of the file, and the next ones are asked ahead. Of a part that
-//! is answered, what is equal or surely differs is dealt with at once; blocks that differ somewhere are asked for again, more finely, and
-//! then sent. Between two pieces the application has the file:
+//! The states are *Querying* → *Comparing* → *Sending* → *Done*. A query covers one part of the
+//! file, and the queries for later parts are pipelined. When the response for a part arrives,
+//! blocks that are equal or certainly different are handled immediately. For blocks that may differ
+//! only in places, fine digests are requested before anything is sent.
 //!
-//! - Of a file that is *whole*ly in doubt, its changes travel as far as they lie before the [`FileCursor`]. So pieces are sent in their order,
-//!   always from the cursor on, and what the secondary said of what lies behind it stays true. Once a hole or a cut has travelled, that is
-//!   over, and the rest is sent blindly. Shifted data ends the pass: the file is on the list again.
-//! - Of others only marked pieces may differ, and every change travels: replayed on top of a compare it gives the same bytes, whether the
-//!   compare saw it or not.
+//! The application can modify the file between two chunks:
+//! - In a *fully dirty* file, changes are replicated only as far as they lie before the
+//!   [`FileCursor`]. Chunks are therefore sent in order, always starting at the cursor, and the
+//!   secondary's digests beyond the cursor stay valid. Once a hole punch or a truncation has been
+//!   replicated, they are invalid, and the rest is sent without comparing. An operation that shifts
+//!   data ends the pass, and the file is queued again.
+//! - In other files, only the dirty extents may differ, and every change is replicated. Replaying a
+//!   change on top of a comparison yields the same bytes whether or not the comparison saw it.
 //!
-//! Within a session a large file resumes at its cursor. No offset outlives the session: the next one compares digests, and sends what is missing.
+//! Within a session, a large file resumes at its cursor. No offset outlives the session: the next
+//! session compares digests and sends the missing data.
 
 use super::digest::{self, Digest};
 use crate::apply::FileCursor;
 use crate::id::ObjectId;
-use crate::limits::{COMPARE_BLOCK, COMPARE_FINE, RESYNC_QUESTION, RESYNC_ROUND};
+use crate::limits::{COMPARE_BLOCK, COMPARE_FINE, RESYNC_QUERY_BYTES, RESYNC_ROUND};
 use crate::op::Bytes;
 use rustc_hash::FxHashMap;
 use std::collections::VecDeque;
 
-/// Offset and end.
+/// A byte range: start and exclusive end.
 pub type Range = (u64, u64);
 
-/// What the secondary said of one part.
+/// The secondary's digests for one part.
 #[derive(Debug, Default)]
-pub struct There {
-    /// Size of its file; none where nobody asked.
+pub struct RemoteDigests {
+    /// The size of the secondary's file, or `None` if it is unknown.
     size: Option<u64>,
-    /// Digests of blocks of [`COMPARE_BLOCK`] by their offset.
+    /// The digests of [`COMPARE_BLOCK`] blocks, by offset.
     coarse: FxHashMap<u64, Digest>,
-    /// Digests of parts of [`COMPARE_FINE`] by their offset.
+    /// The digests of [`COMPARE_FINE`] blocks, by offset.
     fine: FxHashMap<u64, Digest>,
 }
 
-impl There {
-    /// Enters what was said of the piece at `from`.
-    pub fn enter(&mut self, from: u64, (size, digests): &(u64, Bytes), block: usize) {
-        if *size == digest::UNKNOWN {
+impl RemoteDigests {
+    /// Records the response for the chunk at offset `from`.
+    pub fn record(&mut self, from: u64, (size, digests): &(u64, Bytes), block: usize) {
+        if *size == digest::UNKNOWN_SIZE {
             return;
         }
         self.size = Some(*size);
-        let known = if block == COMPARE_FINE {
+        let by_offset = if block == COMPARE_FINE {
             &mut self.fine
         } else {
             &mut self.coarse
         };
         let digests = digest::unpack(digests)
             .into_iter()
-            .take(RESYNC_QUESTION / block);
-        known.extend((from..).step_by(block).zip(digests));
+            .take(RESYNC_QUERY_BYTES / block);
+        by_offset.extend((from..).step_by(block).zip(digests));
     }
 }
 
-/// What one question covers of an object.
+/// The ranges of an object that one query covers.
 #[derive(Debug, Default)]
 pub struct Part {
     pub id: ObjectId,
     pub ranges: VecDeque<Range>,
-    /// Nothing of it is left to ask for.
-    pub last: bool,
-    /// Bytes of whole blocks with data.
+    /// True if this is the last part of the object.
+    pub is_last: bool,
+    /// The size in bytes of the whole blocks that hold data.
     pub bytes: u64,
-    pub there: There,
+    pub remote: RemoteDigests,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FileState {
-    /// Nothing of it was looked at.
+    /// No part has been processed yet.
     #[default]
-    Asking,
+    Querying,
     Comparing,
-    /// The finer digests of this part are there.
+    /// The fine digests for the current part have arrived.
     Sending,
     Done,
 }
 
-/// What has to be done next.
+/// The next action for the caller of the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
-    /// Compare the beginning of this range ([`File::judge`]), say so ([`File::compared`]), and send what differs.
+pub enum NextAction {
+    /// Compare the start of this range ([`FileSync::compare_block`]), report the result
+    /// ([`FileSync::record_compared`]) and send the differences.
     Compare(Range),
-    /// Send the beginning of this range as it is ([`File::sent`]).
+    /// Send the start of this range without comparing ([`FileSync::record_sent`]).
     Send(Range),
-    /// Ask for finer digests of `File::unsure` ([`File::refined`]).
+    /// Request fine digests for `FileSync::blocks_to_refine` ([`FileSync::add_fine_digests`]).
     Refine,
-    /// Wait for the next part ([`File::answered`]).
+    /// Wait for the next part ([`FileSync::begin_part`]).
     Wait,
-    /// Send its attributes: then the secondary has it.
+    /// Send the attributes, which completes the file.
     Finish,
-    /// Nothing: its data was shifted, and it is on the list again.
-    Anew,
+    /// Stop this pass: the file's data was shifted, and the file has been queued again.
+    Restart,
 }
 
-/// How a block compares.
+/// The result of comparing one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Judgement {
+pub enum BlockComparison {
     Same,
     Differs,
-    /// It differs somewhere: finer digests are worth asking for.
-    Unsure,
+    /// The block differs, possibly only in places, so fine digests are worth requesting.
+    NeedsRefinement,
 }
 
 #[derive(Debug, Default)]
-pub struct File {
-    /// All of it may differ, not only what is marked.
-    pub whole: bool,
-    /// The secondary has nothing of it.
-    pub empty: bool,
-    /// Bytes that may differ, as it was found.
-    pub marked: u64,
-    /// What is left to ask for.
-    unasked: VecDeque<Range>,
+pub struct FileSync {
+    /// True if the whole file may differ, not only its dirty extents.
+    pub fully_dirty: bool,
+    /// True if the secondary's file has no content.
+    pub is_remote_empty: bool,
+    /// The number of bytes that could differ when the transfer began.
+    pub dirty_bytes: u64,
+    /// The ranges that are not yet assigned to a part.
+    unqueried: VecDeque<Range>,
     pub state: FileState,
-    /// Of a whole file everything before it is sent.
-    at: u64,
+    /// In a fully dirty file, the offset up to which everything has been sent.
+    sent_until: u64,
     pub part: Part,
-    /// Blocks that finer digests are wanted of, and the pieces that wait for them.
-    pub unsure: Vec<u64>,
-    later: VecDeque<Range>,
-    /// Pieces of marked extents that lay behind the end of the file. What the secondary has there goes with the size, unless the file
-    /// grows into them first.
-    tails: Vec<Range>,
+    /// The offsets of the blocks that need fine digests. `deferred` holds the ranges that wait for
+    /// them.
+    pub blocks_to_refine: Vec<u64>,
+    deferred: VecDeque<Range>,
+    /// The portions of dirty extents that lay beyond the end of the file. Setting the size removes
+    /// the secondary's data there, unless the file grows into them first.
+    beyond_eof: Vec<Range>,
 }
 
-impl File {
-    /// One of `size` bytes.
-    pub fn new(whole: bool, empty: bool, size: u64, unasked: Vec<Range>) -> File {
-        let marked = unasked
+impl FileSync {
+    /// Creates the state for a file of `size` bytes in which the ranges `unqueried` may differ.
+    pub fn new(
+        fully_dirty: bool,
+        is_remote_empty: bool,
+        size: u64,
+        unqueried: Vec<Range>,
+    ) -> FileSync {
+        let dirty_bytes = unqueried
             .iter()
             .map(|(from, to)| to.min(&size).saturating_sub(*from))
             .sum();
-        File {
-            whole,
-            empty,
-            marked,
-            unasked: unasked.into(),
-            ..File::default()
+        FileSync {
+            fully_dirty,
+            is_remote_empty,
+            dirty_bytes,
+            unqueried: unqueried.into(),
+            ..FileSync::default()
         }
     }
 
-    /// Takes all that is left to ask for, as a part that nobody asks about.
-    pub fn rest(&mut self, id: ObjectId) -> Part {
+    /// Takes all remaining ranges as one final part, for which no digests are requested.
+    pub fn take_remaining(&mut self, id: ObjectId) -> Part {
         Part {
             id,
-            ranges: std::mem::take(&mut self.unasked),
-            last: true,
+            ranges: std::mem::take(&mut self.unqueried),
+            is_last: true,
             ..Part::default()
         }
     }
 
-    /// Takes the next part of up to `most` bytes of data. Holes are passed over: nothing is asked about them.
-    /// `data` and `hole` say where the next one begins from an offset on. They are hints: what is written meanwhile is looked at later.
-    pub fn ask(
+    /// Takes the next part, with up to `max_bytes` of data. Holes do not count towards the limit.
+    ///
+    /// `data` and `hole` return the offset of the next data or hole at or after a given offset.
+    /// They are only hints: data written in the meantime is detected later.
+    pub fn take_part(
         &mut self,
         id: ObjectId,
-        most: u64,
+        max_bytes: u64,
         data: impl Fn(u64) -> u64,
         hole: impl Fn(u64) -> u64,
     ) -> Part {
@@ -166,16 +181,16 @@ impl File {
             },
             COMPARE_BLOCK as u64,
         );
-        while part.bytes < most
+        while part.bytes < max_bytes
             && part.ranges.len() < RESYNC_ROUND
-            && let Some((from, to)) = self.unasked.pop_front()
+            && let Some((from, to)) = self.unqueried.pop_front()
         {
             let data = data(from).min(to);
             let first = (data - data % block).max(from);
             if first > from {
                 part.ranges.push_back((from, first));
             }
-            let until = to.min(first + (most - part.bytes).next_multiple_of(block));
+            let until = to.min(first + (max_bytes - part.bytes).next_multiple_of(block));
             let hole = hole(data);
             let until = if hole < until {
                 until.min(hole.next_multiple_of(block))
@@ -188,121 +203,126 @@ impl File {
                 part.bytes += until - first;
             }
             if until < to && first < to {
-                self.unasked.push_front((until, to));
+                self.unqueried.push_front((until, to));
             }
         }
-        part.last = self.unasked.is_empty();
+        part.is_last = self.unqueried.is_empty();
         part
     }
 
-    /// The next part's question is answered, or it needed none.
-    pub fn answered(&mut self, part: Part) {
+    /// Starts the next part, after its response has arrived or if it needed no query.
+    pub fn begin_part(&mut self, part: Part) {
         self.part = part;
         if self.state == FileState::Sending {
             self.state = FileState::Comparing;
         }
     }
 
-    /// What comes next of a file that is `size` bytes long and has this cursor. Nobody changes it until that is done.
-    pub fn next(&mut self, size: u64, cursor: Option<FileCursor>) -> Next {
+    /// Returns the next action for a file with this size and cursor. The file must not change until
+    /// the action is complete.
+    pub fn next_action(&mut self, size: u64, cursor: Option<FileCursor>) -> NextAction {
         match self.state {
-            FileState::Asking => self.state = FileState::Comparing,
-            _ if self.whole && cursor.is_none() => self.end(),
+            FileState::Querying => self.state = FileState::Comparing,
+            _ if self.fully_dirty && cursor.is_none() => self.end(),
             _ => {}
         }
         if self.state == FileState::Done {
-            return Next::Anew;
+            return NextAction::Restart;
         }
-        let blind = cursor.is_some_and(|cursor| cursor.blind);
-        if blind {
-            (self.empty, self.part.there) = (false, There::default());
+        let digests_invalid = cursor.is_some_and(|cursor| cursor.layout_changed);
+        if digests_invalid {
+            (self.is_remote_empty, self.part.remote) = (false, RemoteDigests::default());
         }
         loop {
             while let Some((from, to)) = self.part.ranges.pop_front() {
-                // Not from where was asked: the file may have been cut and have grown again.
-                let from = if self.whole && self.unsure.is_empty() {
-                    self.at
+                // Resume at the cursor, not at the start of the queried range: the file may have
+                // been truncated and extended again.
+                let from = if self.fully_dirty && self.blocks_to_refine.is_empty() {
+                    self.sent_until
                 } else {
                     from
                 };
-                if !self.whole && to > size {
-                    self.tails.push((from.max(size), to));
+                if !self.fully_dirty && to > size {
+                    self.beyond_eof.push((from.max(size), to));
                 }
                 let range = (from, to.min(size));
                 if range.0 >= range.1 {
                     continue;
                 }
-                if blind && !self.unsure.is_empty() {
-                    self.later.push_back(range);
+                if digests_invalid && !self.blocks_to_refine.is_empty() {
+                    self.deferred.push_back(range);
                     continue;
                 }
                 self.part.ranges.push_front(range);
-                return if self.part.there.coarse.is_empty() {
-                    Next::Send(range)
+                return if self.part.remote.coarse.is_empty() {
+                    NextAction::Send(range)
                 } else {
-                    Next::Compare(range)
+                    NextAction::Compare(range)
                 };
             }
-            if !self.unsure.is_empty() {
-                return Next::Refine;
+            if !self.blocks_to_refine.is_empty() {
+                return NextAction::Refine;
             }
-            if !self.part.last {
-                return Next::Wait;
+            if !self.part.is_last {
+                return NextAction::Wait;
             }
-            // It may have grown since it was asked about.
-            if self.whole && self.at < size {
-                self.part.ranges.push_back((self.at, size));
+            // The file may have grown since the query.
+            if self.fully_dirty && self.sent_until < size {
+                self.part.ranges.push_back((self.sent_until, size));
             }
             self.part
                 .ranges
-                .extend(self.tails.extract_if(.., |(from, _)| *from < size));
+                .extend(self.beyond_eof.extract_if(.., |(from, _)| *from < size));
             if self.part.ranges.is_empty() {
-                return Next::Finish;
+                return NextAction::Finish;
             }
         }
     }
 
-    /// Up to where changes of it have to travel; none where all do, or none.
+    /// Returns the offset up to which changes must be replicated, or `None` if either all changes
+    /// or none are replicated.
     pub fn cursor(&self) -> Option<u64> {
-        (self.whole && self.state != FileState::Done).then_some(self.at)
+        (self.fully_dirty && self.state != FileState::Done).then_some(self.sent_until)
     }
 
-    /// How the block at `offset`, which holds `data`, compares.
-    pub fn judge(&self, offset: u64, data: &[u8]) -> Judgement {
-        let there = self.part.there.coarse.get(&offset);
-        if there == Some(&digest::of(data)) {
-            Judgement::Same
+    /// Compares the local block at `offset`, which holds `data`, with the secondary's digest.
+    pub fn compare_block(&self, offset: u64, data: &[u8]) -> BlockComparison {
+        let remote_digest = self.part.remote.coarse.get(&offset);
+        if remote_digest == Some(&digest::block_digest(data)) {
+            BlockComparison::Same
         } else if self.state == FileState::Comparing
             && data.len() > COMPARE_FINE
-            && there.is_some_and(|there| *there != digest::HOLE)
+            && remote_digest.is_some_and(|remote_digest| *remote_digest != digest::HOLE)
         {
-            Judgement::Unsure
+            BlockComparison::NeedsRefinement
         } else {
-            Judgement::Differs
+            BlockComparison::Differs
         }
     }
 
-    /// Everything up to `until` was compared, and is `unsure` in these places. True if what differs is to be sent now: of a whole file
-    /// nothing is behind a block that has to wait.
-    pub fn compared(&mut self, until: u64, unsure: Vec<u64>) -> bool {
-        let waits = !unsure.is_empty() || self.whole && !self.unsure.is_empty();
-        if waits {
-            let waiting = self.pass(until);
-            self.later.extend(waiting);
-            self.unsure.extend(unsure);
+    /// Records that everything up to `until` has been compared and that the blocks in
+    /// `blocks_to_refine` need fine digests. Returns true if the differences are to be sent now. In
+    /// a fully dirty file, nothing is sent past a block that is waiting for fine digests.
+    pub fn record_compared(&mut self, until: u64, blocks_to_refine: Vec<u64>) -> bool {
+        let must_defer =
+            !blocks_to_refine.is_empty() || self.fully_dirty && !self.blocks_to_refine.is_empty();
+        if must_defer {
+            let waiting = self.consume_until(until);
+            self.deferred.extend(waiting);
+            self.blocks_to_refine.extend(blocks_to_refine);
         } else {
-            self.sent(until);
+            self.record_sent(until);
         }
-        !waits
+        !must_defer
     }
 
-    /// Everything up to `until` is sent.
-    pub fn sent(&mut self, until: u64) {
-        self.pass(until);
-        self.at = until;
+    /// Records that everything up to `until` has been sent.
+    pub fn record_sent(&mut self, until: u64) {
+        self.consume_until(until);
+        self.sent_until = until;
     }
 
-    fn pass(&mut self, until: u64) -> Option<Range> {
+    fn consume_until(&mut self, until: u64) -> Option<Range> {
         let (from, to) = self.part.ranges.pop_front()?;
         if until < to {
             self.part.ranges.push_front((until, to));
@@ -310,54 +330,59 @@ impl File {
         Some((from, until))
     }
 
-    /// Finer digests of the blocks that are `unsure` are there.
-    pub fn refined<'a>(&mut self, said: impl Iterator<Item = &'a (u64, Bytes)>) {
-        for (at, said) in std::mem::take(&mut self.unsure).into_iter().zip(said) {
-            self.part.there.enter(at, said, COMPARE_FINE);
+    /// Records the fine digests of `blocks_to_refine` and resumes the deferred ranges.
+    pub fn add_fine_digests<'a>(&mut self, response: impl Iterator<Item = &'a (u64, Bytes)>) {
+        for (offset, response) in std::mem::take(&mut self.blocks_to_refine)
+            .into_iter()
+            .zip(response)
+        {
+            self.part.remote.record(offset, response, COMPARE_FINE);
         }
-        self.part.ranges = std::mem::take(&mut self.later);
+        self.part.ranges = std::mem::take(&mut self.deferred);
         self.state = FileState::Sending;
     }
 
-    /// Nothing more is to be done, whatever was asked ahead.
+    /// Ends the transfer, even if queries for later parts are in flight.
     pub fn end(&mut self) {
         self.state = FileState::Done;
-        self.unasked.clear();
+        self.unqueried.clear();
     }
 
-    /// Whether the secondary may have something from `offset` on.
-    pub fn is_occupied(&self, offset: u64) -> bool {
-        !self.empty && self.part.there.size.is_none_or(|size| size > offset)
+    /// Returns true if the secondary may have data at or after `offset`.
+    pub fn remote_may_have_data(&self, offset: u64) -> bool {
+        !self.is_remote_empty && self.part.remote.size.is_none_or(|size| size > offset)
     }
 
-    /// Whether the secondary may have something where here is a hole.
-    pub fn lacks_hole(&self, offset: u64, length: u64) -> bool {
-        let is_hole = |at: u64| {
-            self.part.there.coarse.get(&at) == Some(&digest::HOLE) || !self.is_occupied(at)
+    /// Returns true if the secondary may have data in this range, which is a hole locally.
+    pub fn needs_hole_punch(&self, offset: u64, length: u64) -> bool {
+        let is_hole = |position: u64| {
+            self.part.remote.coarse.get(&position) == Some(&digest::HOLE)
+                || !self.remote_may_have_data(position)
         };
-        let asked = offset.is_multiple_of(COMPARE_BLOCK as u64) && length <= RESYNC_QUESTION as u64;
-        self.is_occupied(offset)
-            && !(asked
+        let was_queried =
+            offset.is_multiple_of(COMPARE_BLOCK as u64) && length <= RESYNC_QUERY_BYTES as u64;
+        self.remote_may_have_data(offset)
+            && !(was_queried
                 && (offset..offset + length)
                     .step_by(COMPARE_BLOCK)
                     .all(is_hole))
     }
 
-    /// Where the block at `offset` differs, given the digests of its parts.
-    pub fn differing(&self, offset: u64, here: &[Digest]) -> Vec<Range> {
-        let mut found: Vec<Range> = Vec::new();
-        for (at, here) in (offset..).step_by(COMPARE_FINE).zip(here) {
-            match found.last_mut() {
-                _ if self.part.there.fine.get(&at) == Some(here) => {}
-                Some((_, end)) if *end == at => *end += COMPARE_FINE as u64,
-                _ => found.push((at, at + COMPARE_FINE as u64)),
+    /// Returns the ranges in which the block at `offset` differs, given its local fine digests.
+    pub fn differing_ranges(&self, offset: u64, local: &[Digest]) -> Vec<Range> {
+        let mut ranges: Vec<Range> = Vec::new();
+        for (position, local) in (offset..).step_by(COMPARE_FINE).zip(local) {
+            match ranges.last_mut() {
+                _ if self.part.remote.fine.get(&position) == Some(local) => {}
+                Some((_, end)) if *end == position => *end += COMPARE_FINE as u64,
+                _ => ranges.push((position, position + COMPARE_FINE as u64)),
             }
         }
-        found
+        ranges
     }
 
-    /// Whether finer digests of the block at `offset` are there.
+    /// Returns true if fine digests are available for the block at `offset`.
     pub fn is_refined(&self, offset: u64) -> bool {
-        self.part.there.fine.contains_key(&offset)
+        self.part.remote.fine.contains_key(&offset)
     }
 }

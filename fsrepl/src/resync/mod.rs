@@ -1,10 +1,13 @@
-//! Bringing a secondary up to date while the application writes: names first ([`names`]), then content by
-//! object ([`content`]); [`target`] is the secondary's side of names, [`digest`] of content. [`Plan`] says what
-//! may differ, [`Scope`] answers live operations that ask for it.
+//! Online resync: brings a secondary up to date while the application keeps writing.
 //!
-//! Everything that changes the secondary's tree travels in the ordered stream, under the lock of the object
-//! it concerns. So there is one order, and live operations and the resync never overtake each other; what
-//! the secondary does not know yet is not sent, because the resync will read it later, under the same lock.
+//! Names are resynchronised first ([`names`]), then content, object by object ([`content`]). On the
+//! secondary, [`target`] handles names and [`digest`] handles content. A [`Plan`] describes what
+//! may differ, and a [`Scope`] lets live operations query it.
+//!
+//! Every change to the secondary's tree is sent in the ordered stream, under the lock of the
+//! affected object. Live operations and the resync therefore share one order and never overtake
+//! each other. Changes to dirty objects are not sent, because the resync reads them later under the
+//! same lock.
 
 mod content;
 pub mod digest;
@@ -17,5 +20,5 @@ pub mod target;
 pub(crate) mod tests;
 
 pub use crate::apply::{Plan, Scope};
-pub use progress::{Doing, Progress, Watch};
-pub use source::{BulkChannel, ResyncError, ResyncStream, Sync};
+pub use progress::{Progress, ResyncActivity, ResyncWatchdog};
+pub use source::{BulkChannel, ResyncError, ResyncSource, ResyncStream};

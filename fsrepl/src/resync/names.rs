@@ -1,12 +1,13 @@
-//! Names: directory after directory, each under its lock, so that later changes of it travel as operations.
+//! The names phase of a resync. Each directory is listed under its lock, so that later changes to
+//! it are replicated as ordinary operations.
 
-use super::progress::Doing;
-use super::source::{BulkChannel, ResyncError, Sync};
-use crate::apply::{HIDDEN, describe, read_directory};
+use super::progress::ResyncActivity;
+use super::source::{BulkChannel, ResyncError, ResyncSource};
+use crate::apply::{META_DIR, build_create, read_directory};
 use crate::id::ObjectId;
-use crate::limits::{RESYNC_DOUBTS, RESYNC_NAMES, RESYNC_NAMES_BYTES};
+use crate::limits::{RESYNC_MAX_OBJECT_FAILURES, RESYNC_NAMES, RESYNC_NAMES_BYTES};
 use crate::objects::{Kind, OpenObject, credentials, mtime};
-use crate::op::{self, Create, Op, Question, Said, SyncNames, kind};
+use crate::op::{self, Create, Op, QueryRequest, QueryResult, SyncNames, kind};
 use crate::sys::{Sys, cstr};
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
@@ -15,101 +16,112 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering::Relaxed;
 
-impl Sync<'_> {
-    /// Tells the secondary all names of one directory. Directories above it whose names it does not know are told
-    /// first: then this one is in its place there, and nothing that moves into it can lie above it.
-    pub(super) fn names(&mut self, id: ObjectId) -> Result<(), ResyncError> {
+impl ResyncSource<'_> {
+    /// Sends all entries of one directory. Ancestors whose entries are not in sync are sent first.
+    /// The directory is then at its correct path on the secondary, and nothing that moves into it
+    /// can be one of its ancestors there.
+    pub(super) fn sync_directory(&mut self, id: ObjectId) -> Result<(), ResyncError> {
         let volume = self.volume;
         credentials::as_root();
-        while !volume.stays(id) && !volume.names_known(id, self.epoch) {
+        while !volume.is_unreplicated(id) && !volume.entries_in_sync(id, self.epoch) {
             {
-                let _still = volume.ongoing.still();
-                // Where everything is compared, directories are found from the root down; but one in doubt may not be
-                // there, because the one that holds it is in doubt as well.
-                let highest = if self.scope.everything && !self.scope.doubted(id) {
+                let _move_guard = volume.resync_state.lock_moves();
+                // A full comparison finds directories from the root down, so their ancestors are in
+                // sync. A directory that was marked fully dirty is an exception: it may be missing
+                // on the secondary because its parent is dirty too.
+                let highest = if self.scope.everything && !self.scope.was_marked_fully_dirty(id) {
                     id
                 } else {
-                    // Without a place it is told by itself: it may be gone, and left out it would stay different.
-                    let chain = volume.chain(id).unwrap_or_default();
+                    // If the ancestors cannot be determined, the directory is sent on its own. It
+                    // may have been removed, but skipping it could leave a difference.
+                    let chain = volume.ancestors(id).unwrap_or_default();
                     chain
                         .into_iter()
                         .rev()
-                        .find(|above| !volume.names_known(*above, self.epoch))
+                        .find(|ancestor| !volume.entries_in_sync(*ancestor, self.epoch))
                         .unwrap_or(id)
                 };
-                if !self.list(highest)? {
-                    // And what was in it.
-                    self.gone(highest)?;
-                    return self.gone(id);
+                if !self.send_directory(highest)? {
+                    // The descendant is gone with its ancestor.
+                    self.send_gone(highest)?;
+                    return self.send_gone(id);
                 }
             }
             self.progress.files.0.fetch_add(1, Relaxed);
             self.progress.files.1.fetch_add(1, Relaxed);
             self.progress.steps.fetch_add(1, Relaxed);
-            self.pace()?;
+            self.throttle()?;
         }
-        if volume.stays(id) {
-            self.gone(id)
+        if volume.is_unreplicated(id) {
+            self.send_gone(id)
         } else {
             Ok(())
         }
     }
 
-    /// One directory, while nothing moves directories. False if it is gone.
-    fn list(&mut self, id: ObjectId) -> Result<bool, ResyncError> {
+    /// Sends the entries and attributes of one directory. The caller must block directory moves.
+    /// Returns false if the directory no longer exists.
+    fn send_directory(&mut self, id: ObjectId) -> Result<bool, ResyncError> {
         let volume = self.volume;
-        *self.progress.doing.lock() = Doing::Names(id);
-        let _held = volume.objects.locks.one(id);
-        if volume.stays(id) {
+        *self.progress.activity.lock() = ResyncActivity::Names(id);
+        let _guard = volume.objects.locks.lock_one(id);
+        if volume.is_unreplicated(id) {
             return Ok(false);
         }
-        let Some(live) = Self::unless_gone(id, volume.objects.live(id))? else {
+        let Some(directory) = Self::none_if_gone(id, volume.objects.get_or_open(id))? else {
             return Ok(false);
         };
-        self.send_names(id, &live)?;
-        // Its attributes at once: what is created in it from now on inherits from them on both nodes.
-        let mut stat = rustix::fs::fstat(&*live).map_err(|why| ResyncError::Local(id, why))?;
+        self.send_names(id, &directory)?;
+        // Send the attributes immediately: from now on, new entries inherit from them on both
+        // nodes.
+        let mut stat = rustix::fs::fstat(&*directory).map_err(|err| ResyncError::Local(id, err))?;
         volume.objects.overlay(id, &mut stat);
-        self.meta(id, &live, &stat)?;
-        volume.objects.table.change(id, |entry| {
+        self.send_attributes(id, &directory, &stat)?;
+        volume.objects.table.update(id, |entry| {
             (entry.names_epoch, entry.content_epoch) = (self.epoch, self.epoch)
         });
         Ok(true)
     }
 
-    fn send_names(&mut self, id: ObjectId, live: &OpenObject) -> Result<(), ResyncError> {
-        let (volume, local) = (self.volume, |why| ResyncError::Local(id, why));
-        let entries = read_directory(live).map_err(local)?;
-        let stamp = mtime(&rustix::fs::fstat(live).map_err(local)?);
-        let mut left = entries
+    fn send_names(&mut self, id: ObjectId, directory: &OpenObject) -> Result<(), ResyncError> {
+        let (volume, local_error) = (self.volume, |err| ResyncError::Local(id, err));
+        let entries = read_directory(directory).map_err(local_error)?;
+        let dir_mtime = mtime(&rustix::fs::fstat(directory).map_err(local_error)?);
+        let mut remaining = entries
             .into_iter()
-            .filter(|entry| !(id == ObjectId::ROOT && entry.name == HIDDEN))
+            .filter(|entry| !(id == ObjectId::ROOT && entry.name == META_DIR))
             .peekable();
         let mut first = op::FIRST;
         loop {
             let mut names = SyncNames {
                 entries: Vec::new(),
             };
-            let (mut bytes, mut arrived) = (0, Vec::new());
+            let (mut bytes, mut newly_replicated) = (0, Vec::new());
             while names.entries.len() < RESYNC_NAMES
                 && bytes < RESYNC_NAMES_BYTES
-                && let Some(entry) = left.next()
+                && let Some(entry) = remaining.next()
             {
-                match self.name(id, live, &entry.name, &mut arrived) {
-                    Ok(Some(named)) => {
-                        bytes += named.1.name.len()
-                            + named.1.target.as_ref().map_or(0, |target| target.len());
-                        names.entries.push(named);
+                match self.describe_entry(id, directory, &entry.name, &mut newly_replicated) {
+                    Ok(Some(described)) => {
+                        bytes += described.1.name.len()
+                            + described.1.target.as_ref().map_or(0, |target| target.len());
+                        names.entries.push(described);
                     }
                     Ok(None) | Err(Errno::NOENT) => {}
-                    Err(why) => return Err(local(why)),
+                    Err(err) => return Err(local_error(err)),
                 }
             }
-            volume.arrived(&arrived).map_err(local)?;
-            let more = if left.peek().is_some() { op::MORE } else { 0 };
+            volume
+                .record_newly_replicated(&newly_replicated)
+                .map_err(local_error)?;
+            let more = if remaining.peek().is_some() {
+                op::MORE
+            } else {
+                0
+            };
             let op = Op {
                 flags: first | more,
-                ..Op::new(kind::SYNC_NAMES, id).mtime(stamp).body(&names)
+                ..Op::new(kind::SYNC_NAMES, id).mtime(dir_mtime).body(&names)
             };
             self.push(&op, false)?;
             first = 0;
@@ -119,52 +131,55 @@ impl Sync<'_> {
         }
     }
 
-    /// One entry; none if it is excluded. Into `arrived` goes what was excluded until now.
-    fn name(
+    /// Describes one directory entry and queues its object, or returns `None` if the entry is
+    /// excluded. An object that was excluded until now is added to `newly_replicated`.
+    fn describe_entry(
         &mut self,
         parent: ObjectId,
         dir: &OpenObject,
         name: &OsStr,
-        arrived: &mut Vec<(ObjectId, Kind)>,
+        newly_replicated: &mut Vec<(ObjectId, Kind)>,
     ) -> Sys<Option<(ObjectId, Create)>> {
         let volume = self.volume;
         let path = cstr(name)?;
         let stat = rustix::fs::statat(dir, &*path, AtFlags::SYMLINK_NOFOLLOW)?;
         let id = volume.objects.identify(dir.as_fd(), parent, &path, &stat)?;
         if volume.objects.table.is_local(parent) || volume.exclude.matches(dir.as_fd(), name) {
-            volume.met_outside(&(id, stat), (parent, name));
+            volume.record_excluded_name(&(id, stat), (parent, name));
             return Ok(None);
         }
-        // It was excluded until what it lies in got another name: the secondary never heard of it.
-        let arrives = volume.objects.table.is_local(id);
-        if arrives {
-            self.scope.doubt(id);
-            arrived.push((id, Kind::of(stat.st_mode)));
+        // The object was excluded until an ancestor was renamed, so the secondary has never
+        // received it.
+        let was_excluded = volume.objects.table.is_local(id);
+        if was_excluded {
+            self.scope.mark_fully_dirty(id);
+            newly_replicated.push((id, Kind::from_mode(stat.st_mode)));
         }
-        let target = match Kind::of(stat.st_mode) {
+        let target = match Kind::from_mode(stat.st_mode) {
             Kind::Symlink => Some(rustix::fs::readlinkat(dir, &*path, Vec::new())?.into_bytes()),
             Kind::Directory => {
-                if !volume.names_known(id, self.epoch) {
+                if !volume.entries_in_sync(id, self.epoch) {
                     self.directories.push_back(id);
                 }
                 None
             }
             _ => None,
         };
-        // What was known when the resync began is on the list if the plan names it.
-        let found = self.scope.everything || id >= self.born || arrives;
-        if Kind::of(stat.st_mode) != Kind::Directory
-            && found
-            && !volume.content_known(id, self.epoch)
+        // An object that already had an ID when the resync began is queued already if the plan
+        // covers it.
+        let needs_queueing = self.scope.everything || id >= self.first_new_id || was_excluded;
+        if Kind::from_mode(stat.st_mode) != Kind::Directory
+            && needs_queueing
+            && !volume.content_in_sync(id, self.epoch)
         {
-            let size = if Kind::of(stat.st_mode) == Kind::File {
+            let size = if Kind::from_mode(stat.st_mode) == Kind::File {
                 stat.st_size as u64
             } else {
                 0
             };
-            self.list_content(id, size);
+            self.queue_content_with_size(id, size);
         }
-        let create = describe(
+        let create = build_create(
             parent,
             name,
             &stat,
@@ -176,84 +191,93 @@ impl Sync<'_> {
     }
 }
 
-// What the secondary had to make anew, or cannot vouch for: it is sent from the beginning, whatever the plan says.
+// Objects that the secondary had to create, or whose content it cannot confirm, are sent in full
+// regardless of the plan.
 
-impl Sync<'_> {
-    /// Asks until the secondary has told everything. True if there is more to do than was known.
-    pub(super) fn ask_made(&mut self, ask: &mut dyn BulkChannel) -> Result<bool, ResyncError> {
-        let mut news = false;
-        *self.progress.doing.lock() = Doing::Made;
+impl ResyncSource<'_> {
+    /// Queries the secondary for such objects until it has reported all of them. Returns true if
+    /// this added work.
+    pub(super) fn query_created(
+        &mut self,
+        bulk: &mut dyn BulkChannel,
+    ) -> Result<bool, ResyncError> {
+        let mut has_new_work = false;
+        *self.progress.activity.lock() = ResyncActivity::QueryingCreated;
         loop {
-            let number = self.ask(ask, Question::Made, self.stream.given())?;
-            let Said::Made(runs) = self.answer(ask, number)? else {
-                return Err(ResyncError::nonsense());
+            let query_id = self.send_query(bulk, QueryRequest::Created, self.stream.last_seq())?;
+            let QueryResult::Created(runs) = self.await_response(bulk, query_id)? else {
+                return Err(ResyncError::unexpected_response());
             };
             if runs.is_empty() {
-                return Ok(news);
+                return Ok(has_new_work);
             }
             for run in runs {
-                // As many as there are: the secondary cannot keep us counting.
-                let end = run.last.0.min(self.volume.objects.table.birth_floor().0);
+                // Clamp the range to the assigned IDs, so that the secondary cannot cause an
+                // unbounded loop.
+                let end = run.last.0.min(self.volume.objects.table.next_id().0);
                 for id in (run.first.0..=end).map(ObjectId) {
-                    news |= self.made(id, run.empty)?;
-                    self.pace()?;
+                    has_new_work |= self.handle_created(id, run.empty)?;
+                    self.throttle()?;
                 }
             }
         }
     }
 
-    fn made(&mut self, id: ObjectId, empty: bool) -> Result<bool, ResyncError> {
+    fn handle_created(&mut self, id: ObjectId, is_empty: bool) -> Result<bool, ResyncError> {
         let volume = self.volume;
-        let directory = volume.objects.table.look(id, |entry| entry.kind) == Some(Kind::Directory);
-        let known = if directory {
-            volume.names_known(id, self.epoch)
+        let is_directory =
+            volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory);
+        let in_sync = if is_directory {
+            volume.entries_in_sync(id, self.epoch)
         } else {
-            volume.data_known(id, self.epoch)
+            volume.can_replicate_data(id, self.epoch)
         };
-        // Looked at last: what is there now was there when it was asked for.
+        // This is checked last: an object that exists now also existed during the lookups above.
         if self.is_gone(id) {
-            self.gone(id)?;
+            self.send_gone(id)?;
             return Ok(false);
         }
-        if !known {
-            // It is on the list, and no operation on its data has travelled.
-            if empty {
-                self.empty.insert(id);
+        if !in_sync {
+            // The object is queued already, and no operation on its data has been replicated.
+            if is_empty {
+                self.empty_on_secondary.insert(id);
             }
             return Ok(false);
         }
-        // Operations may have changed it there since it was made, so that it is not empty.
-        self.empty.remove(id);
-        let surprises = self.surprises.entry(id.0).or_default();
-        *surprises += 1;
-        if *surprises > RESYNC_DOUBTS {
-            return Err(self.give_up(id));
+        // Replicated operations may have changed the object since the secondary created it, so it
+        // may not be empty.
+        self.empty_on_secondary.remove(id);
+        let mismatches = self.mismatch_counts.entry(id.0).or_default();
+        *mismatches += 1;
+        if *mismatches > RESYNC_MAX_OBJECT_FAILURES {
+            return Err(self.require_full_resync(id));
         }
-        self.forget(id);
-        // It may not be there at all, or not under its id: only its directory's names bring it back.
+        self.mark_out_of_sync(id);
+        // The object may be missing on the secondary or have another ID there. Only resending its
+        // parent's entries restores it.
         let parent = volume
             .objects
             .table
-            .look(id, |entry| entry.parent)
-            .filter(|parent| !empty && *parent != id);
+            .with_entry(id, |entry| entry.parent)
+            .filter(|parent| !is_empty && *parent != id);
         if let Some(parent) = parent {
-            self.forget(parent);
+            self.mark_out_of_sync(parent);
             self.directories.push_back(parent);
         }
-        if directory {
+        if is_directory {
             self.directories.push_back(id);
         } else {
-            self.add_content(id);
+            self.queue_content(id);
         }
         Ok(true)
     }
 
-    /// From here on the secondary is taken to know nothing of the object.
-    fn forget(&self, id: ObjectId) {
-        // Not in the middle of an operation.
-        let _held = self.volume.objects.locks.one(id);
-        self.scope.doubt(id);
-        self.volume.objects.table.change(id, |entry| {
+    /// Marks the object as fully dirty, so that it is sent from the beginning.
+    fn mark_out_of_sync(&self, id: ObjectId) {
+        // The lock keeps the state from changing in the middle of an operation.
+        let _guard = self.volume.objects.locks.lock_one(id);
+        self.scope.mark_fully_dirty(id);
+        self.volume.objects.table.update(id, |entry| {
             (entry.names_epoch, entry.content_epoch) = (0, 0)
         });
     }

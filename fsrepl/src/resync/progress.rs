@@ -1,101 +1,108 @@
-//! How far a resync is, and whether it gets any further.
-//! For status only: where a file resumes is in `file.rs`.
+//! Progress counters and stall detection for a resync. The counters are informational; the offset
+//! at which a file resumes is tracked in `file.rs`.
 
 use crate::id::{ObjectId, Seq};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// What a resync is at.
+/// The current activity of a resync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Doing {
-    /// Learning what the secondary has changed.
+pub enum ResyncActivity {
+    /// Reading the secondary's dirty regions.
     #[default]
-    Learning,
-    /// The names in this directory.
+    ReadingDirtySet,
+    /// Comparing the entries of this directory.
     Names(ObjectId),
-    /// Asking what the secondary had to make anew.
-    Made,
-    /// Content and attributes of this object, or of what follows it.
+    /// Querying the objects that the secondary had to create.
+    QueryingCreated,
+    /// Comparing the content and attributes of this object or of the following ones.
     Content(ObjectId),
 }
 
-impl Doing {
-    /// In words; `place` says where an object is.
-    pub fn words(self, place: impl FnOnce(ObjectId) -> String) -> String {
+impl ResyncActivity {
+    /// Describes the activity for a status message. `path_of` returns the path of an object.
+    pub fn describe(self, path_of: impl FnOnce(ObjectId) -> String) -> String {
         match self {
-            Doing::Learning => "learning what the secondary has changed".into(),
-            Doing::Names(id) => format!("comparing the names in {}", place(id)),
-            Doing::Made => "asking what the secondary had to make anew".into(),
-            Doing::Content(id) => {
-                format!("comparing the content of {} and what follows it", place(id))
+            ResyncActivity::ReadingDirtySet => "reading the secondary's dirty regions".into(),
+            ResyncActivity::Names(id) => format!("comparing the entries of {}", path_of(id)),
+            ResyncActivity::QueryingCreated => {
+                "querying the objects that the secondary had to create".into()
+            }
+            ResyncActivity::Content(id) => {
+                format!(
+                    "comparing the content of {} and the following files",
+                    path_of(id)
+                )
             }
         }
     }
 }
 
-/// How far a resync is, for status.
+/// The progress of a resync, as shown in the status.
 pub struct Progress {
-    /// What it is at.
-    pub doing: Mutex<Doing>,
-    /// Highest number that it has given.
-    pub given: AtomicU64,
-    /// Objects found so far, and done.
+    /// The current activity.
+    pub activity: Mutex<ResyncActivity>,
+    /// The highest sequence number that the resync has sent.
+    pub last_seq: AtomicU64,
+    /// The number of objects found so far, and the number completed.
     pub files: (AtomicU64, AtomicU64),
-    /// Bytes of content found so far, done (compared or sent), and sent.
+    /// The content bytes found so far, completed (compared or sent), and sent.
     pub bytes: (AtomicU64, AtomicU64, AtomicU64),
-    /// Whether names are still being compared: totals still grow.
-    pub names: AtomicBool,
-    /// Directories whose names were sent, and questions that were answered.
+    /// True while directory entries are being compared, so the totals are still growing.
+    pub is_comparing_names: AtomicBool,
+    /// The number of directories sent plus the number of query responses received.
     pub steps: AtomicU64,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl Progress {
-    fn seconds(&self) -> f64 {
-        self.began.elapsed().as_secs_f64().max(0.001)
+    fn elapsed_seconds(&self) -> f64 {
+        self.started_at.elapsed().as_secs_f64().max(0.001)
     }
 
-    /// Content compared or sent a second since the beginning.
+    /// Returns the average rate at which content was compared or sent, in bytes per second.
     pub fn rate(&self) -> u64 {
-        (self.bytes.1.load(Relaxed) as f64 / self.seconds()) as u64
+        (self.bytes.1.load(Relaxed) as f64 / self.elapsed_seconds()) as u64
     }
 
-    /// Seconds that are left at the rate so far; none while the totals still grow.
+    /// Returns the remaining seconds at the average rate, or `None` while the totals are growing or
+    /// nothing is complete.
     pub fn eta(&self) -> Option<f64> {
-        let share = |(total, done): (&AtomicU64, &AtomicU64)| {
+        let fraction = |(total, done): (&AtomicU64, &AtomicU64)| {
             done.load(Relaxed) as f64 / total.load(Relaxed).max(1) as f64
         };
-        let done = share((&self.bytes.0, &self.bytes.1))
-            .min(share((&self.files.0, &self.files.1)))
+        let done = fraction((&self.bytes.0, &self.bytes.1))
+            .min(fraction((&self.files.0, &self.files.1)))
             .min(1.0);
-        (!self.names.load(Relaxed) && done > 0.0).then(|| self.seconds() * (1.0 - done) / done)
+        (!self.is_comparing_names.load(Relaxed) && done > 0.0)
+            .then(|| self.elapsed_seconds() * (1.0 - done) / done)
     }
 
-    /// Why a resync that stands still does so, as far as it can be seen from here.
-    pub fn cause(&self, acknowledged: Seq) -> String {
-        let given = self.given.load(Relaxed);
-        if acknowledged < given {
+    /// Describes why the resync is stalled, as far as the primary can determine.
+    pub fn stall_cause(&self, acknowledged: Seq) -> String {
+        let last_seq = self.last_seq.load(Relaxed);
+        if acknowledged < last_seq {
             let next = acknowledged + 1;
             return format!(
-                "the secondary has not applied operation {next} of {given}: look at its disk and its log"
+                "the secondary has not applied operation {next} of {last_seq}; check its disk and its log"
             );
         }
-        "the secondary has applied everything and does not answer a question: look at its disk and its log".into()
+        "the secondary has applied all operations but does not respond to a query; check its disk and its log".into()
     }
 
-    /// A figure that changes with everything the resync does.
-    fn total(&self) -> u64 {
-        let figures = [
+    /// Returns a value that changes whenever the resync makes any progress.
+    fn activity_count(&self) -> u64 {
+        let counters = [
             &self.files.0,
             &self.files.1,
             &self.bytes.1,
             &self.bytes.2,
             &self.steps,
         ];
-        figures
-            .iter()
-            .fold(0, |sum: u64, figure| sum.wrapping_add(figure.load(Relaxed)))
+        counters.iter().fold(0, |sum: u64, counter| {
+            sum.wrapping_add(counter.load(Relaxed))
+        })
     }
 }
 
@@ -103,48 +110,49 @@ impl Default for Progress {
     fn default() -> Self {
         let zero = AtomicU64::default;
         Progress {
-            doing: Mutex::default(),
-            given: zero(),
+            activity: Mutex::default(),
+            last_seq: zero(),
             files: (zero(), zero()),
             bytes: (zero(), zero(), zero()),
-            names: AtomicBool::new(true),
+            is_comparing_names: AtomicBool::new(true),
             steps: zero(),
-            began: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 }
 
-/// Notices a resync that stands still: no byte, no object, no acknowledgement.
+/// Detects a stalled resync: no bytes, objects or acknowledgements for too long.
 #[derive(Debug)]
-pub struct Watch {
-    patience: Duration,
-    seen: (u64, u64),
-    since: Duration,
+pub struct ResyncWatchdog {
+    timeout: Duration,
+    last_counters: (u64, u64),
+    last_progress_at: Duration,
 }
 
-impl Watch {
-    /// A resync that begins at `now`.
-    pub fn new(patience: Duration, now: Duration) -> Watch {
-        Watch {
-            patience,
-            seen: (0, 0),
-            since: now,
+impl ResyncWatchdog {
+    /// Creates a detector for a resync that begins at `now`.
+    pub fn new(timeout: Duration, now: Duration) -> ResyncWatchdog {
+        ResyncWatchdog {
+            timeout,
+            last_counters: (0, 0),
+            last_progress_at: now,
         }
     }
 
-    /// Looks at `now`, given the highest number acknowledged. How long nothing has happened, if that is too long.
+    /// Checks for progress, given the highest acknowledged sequence number. Returns the duration of
+    /// the stall once it reaches the timeout.
     pub fn tick(
         &mut self,
         now: Duration,
         acknowledged: u64,
         progress: &Progress,
     ) -> Option<Duration> {
-        let seen = (acknowledged, progress.total());
-        if seen != self.seen {
-            (self.seen, self.since) = (seen, now);
+        let counters = (acknowledged, progress.activity_count());
+        if counters != self.last_counters {
+            (self.last_counters, self.last_progress_at) = (counters, now);
         }
-        let still = now.saturating_sub(self.since);
-        (still >= self.patience).then_some(still)
+        let stalled_for = now.saturating_sub(self.last_progress_at);
+        (stalled_for >= self.timeout).then_some(stalled_for)
     }
 }
 
@@ -153,27 +161,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_standstill_has_a_place_and_a_cause() {
+    fn stall_report_names_activity_and_cause() {
         let progress = Progress::default();
-        assert!(progress.cause(7).contains("does not answer"));
-        progress.given.store(12, Relaxed);
-        assert!(progress.cause(7).contains("operation 8 of 12"));
+        assert!(progress.stall_cause(7).contains("does not respond"));
+        progress.last_seq.store(12, Relaxed);
+        assert!(progress.stall_cause(7).contains("operation 8 of 12"));
         assert_eq!(
-            Doing::Names(ObjectId(20)).words(|id| format!("/d{}", id.0)),
-            "comparing the names in /d20"
+            ResyncActivity::Names(ObjectId(20)).describe(|id| format!("/d{}", id.0)),
+            "comparing the entries of /d20"
         );
     }
 
     #[test]
-    fn anything_that_moves_is_progress() {
+    fn any_counter_change_resets_stall_timer() {
         let (progress, second) = (Progress::default(), Duration::from_secs);
-        let mut watch = Watch::new(second(30), second(100));
-        assert_eq!(watch.tick(second(129), 0, &progress), None);
+        let mut watchdog = ResyncWatchdog::new(second(30), second(100));
+        assert_eq!(watchdog.tick(second(129), 0, &progress), None);
         progress.bytes.2.fetch_add(1, Relaxed);
-        assert_eq!(watch.tick(second(131), 0, &progress), None);
-        assert_eq!(watch.tick(second(160), 7, &progress), None);
+        assert_eq!(watchdog.tick(second(131), 0, &progress), None);
+        assert_eq!(watchdog.tick(second(160), 7, &progress), None);
         progress.steps.fetch_add(1, Relaxed);
-        assert_eq!(watch.tick(second(189), 7, &progress), None);
-        assert_eq!(watch.tick(second(219), 7, &progress), Some(second(30)));
+        assert_eq!(watchdog.tick(second(189), 7, &progress), None);
+        assert_eq!(watchdog.tick(second(219), 7, &progress), Some(second(30)));
     }
 }

@@ -1,15 +1,15 @@
-//! The primary's side of a resync: what is left to do, in which order.
+//! The primary's side of a resync: the work queues and the order of the phases.
 
-use super::digest::Density;
-use super::file::{File, Part};
+use super::digest::DiffDensity;
+use super::file::{FileSync, Part};
 use super::progress::Progress;
-use crate::activity_log::{Aspect, DirtySet, Level, MarkKey};
-use crate::apply::{Plan, Scope, Volume};
+use crate::activity_log::{Aspect, DirtySet, Level, RegionKey};
+use crate::apply::{Plan, ReplicatedDir, Scope};
 use crate::faults::point;
-use crate::id::{IdSet, ObjectId, Seq, Stamp};
+use crate::id::{IdSet, ObjectId, Seq, Timestamp};
 use crate::limits::RESYNC_WINDOW;
 use crate::objects::Kind;
-use crate::op::{Answer, Op, Query, Question, Said, kind};
+use crate::op::{Op, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::sys::Sys;
 use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::io::Errno;
@@ -18,171 +18,183 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-/// Why a resync ended before its end.
+/// The reason why a resync was aborted.
 #[derive(Debug, thiserror::Error)]
 pub enum ResyncError {
-    /// The connection is gone; the primary has said why.
-    #[error("the connection ended")]
+    /// The connection was closed. The primary has already reported the reason.
+    #[error("the connection was closed")]
     Connection,
-    /// This node's own file system.
-    #[error("{0} cannot be read here: {1}")]
+    /// An error from the local file system.
+    #[error("failed to read {0} on this node: {1}")]
     Local(ObjectId, Errno),
-    /// The bulk connection.
-    #[error("comparing failed: {0}")]
+    /// An error on the bulk connection.
+    #[error("comparison with the secondary failed: {0}")]
     Bulk(String),
-    /// Healing does not help. The next resync compares everything.
-    #[error("{0} differs there again and again")]
-    Hopeless(ObjectId),
+    /// Resending the object does not make it match. The next resync compares everything.
+    #[error("{0} still differs on the secondary after being resent repeatedly")]
+    PersistentMismatch(ObjectId),
 }
 
-/// Asks the secondary over the bulk connection what it has. Answers come in the order of the questions.
+/// The bulk connection, which carries queries about the secondary's data. Responses arrive in the
+/// order of the queries.
 pub trait BulkChannel {
-    /// Asks `query`, which must not be looked at before `after` has been applied.
+    /// Sends `query`. The secondary must not process it before it has applied operation `after`.
     fn send(&mut self, query: &Query, after: Seq) -> Result<(), String>;
-    /// The next answer; waits until it comes or the session ends.
-    fn receive(&mut self) -> Result<Answer, String>;
+    /// Blocks until the next response arrives or the session ends.
+    fn receive(&mut self) -> Result<QueryResponse, String>;
 }
 
-/// The ordered stream, as a resync uses it.
+/// The interface of the ordered replication stream that a resync uses.
 pub trait ResyncStream {
-    /// Sends one operation, now or with a later one; none when the connection is gone.
+    /// Sends one operation, immediately or batched with a later one. Returns `None` if the
+    /// connection is closed.
     fn push(&self, op: &Op<'_>, flush: bool) -> Option<Seq>;
-    /// Sends what was kept. False when the connection is gone.
-    fn push_out(&self) -> bool;
-    /// Highest number given in this session, 0 if none was: what earlier sessions sent, this one's secondary may
-    /// never have seen, and it would be waited for in vain.
-    fn given(&self) -> Seq;
-    /// Waits until the secondary has applied `seq`. False when the connection is gone.
+    /// Sends the buffered operations. Returns false if the connection is closed.
+    fn flush_pending(&self) -> bool;
+    /// Returns the highest sequence number assigned in this session, or 0 if there is none. Numbers
+    /// from earlier sessions do not count: this secondary may never have received them and would
+    /// wait for them forever.
+    fn last_seq(&self) -> Seq;
+    /// Waits until the secondary has applied `seq`. Returns false if the connection is closed.
     fn wait_applied(&self, seq: Seq) -> bool;
-    /// Whether session `epoch` still runs.
-    fn runs(&self, epoch: u32) -> bool;
+    /// Returns true if session `epoch` is still active.
+    fn is_session_active(&self, epoch: u32) -> bool;
 }
 
-/// One resync, in the supervisor's thread. The way:
+/// One resync on the primary. It runs in the supervisor's thread:
 ///
-/// 1. [`Sync::begin`]: what the plan does not name is known from the start, and what is done to it travels.
-/// 2. `names.rs`: directory after directory; from then on what is done in one travels.
-/// 3. Also there: what the secondary lacks or cannot vouch for is unknown from then on, whatever the plan said.
-/// 4. `content.rs` asks for digests of many objects at once and ahead, and goes on with each as its machine says (`file.rs`).
-/// 5. [`Sync::run`] goes round until nothing has arrived meanwhile.
+/// 1. [`ResyncSource::begin`]: objects outside the plan are in sync from the start, and changes to
+///    them are replicated.
+/// 2. `names.rs` sends one directory after another. Once a directory is sent, changes in it are
+///    replicated.
+/// 3. `names.rs` also marks objects as dirty that the secondary lacks or cannot confirm, regardless
+///    of the plan.
+/// 4. `content.rs` requests digests in pipelined batches and drives the state machine of each
+///    object (`file.rs`).
+/// 5. [`ResyncSource::run`] repeats these steps until no new work has been queued.
 ///
-/// Whatever is sent of an object is read and sent under its lock, which the application's changes of it take as well: so both are in one
-/// order, and what the resync has yet to read need not travel. The lock is let go between two pieces, and [`Sync::pace`], which may wait
-/// for the secondary, is called without any. Directories are listed while none moves (`Ongoing::still`, taken first).
-pub struct Sync<'a> {
-    pub(super) volume: &'a Volume,
+/// An object is read and sent under its lock, which the application's changes also take. Both are
+/// therefore in one order, and a change to data that the resync has yet to read need not be
+/// replicated. The lock is released between chunks. [`ResyncSource::throttle`] may wait for the
+/// secondary and is called without any lock. Directories are listed while moves are blocked
+/// (`ResyncState::lock_moves`, which is taken first).
+pub struct ResyncSource<'a> {
+    pub(super) volume: &'a ReplicatedDir,
     pub(super) stream: &'a dyn ResyncStream,
     pub(super) progress: &'a Progress,
     pub(super) epoch: u32,
     pub(super) plan: Plan,
     pub(super) scope: Arc<Scope>,
     pub(super) directories: VecDeque<ObjectId>,
-    pub(super) contents: Contents,
-    /// Ids from here on were not given when the work was listed.
-    pub(super) born: ObjectId,
-    /// Objects that the secondary has made and that hold nothing there.
-    pub(super) empty: IdSet,
-    /// How often an object was found to differ that was known.
-    pub(super) surprises: FxHashMap<u64, u32>,
-    /// Questions about content are looked at when this has been applied: names, and what live operations placed.
-    pub(super) named: Seq,
-    /// Happens whenever no lock is held.
+    pub(super) contents: ContentQueue,
+    /// The ID high-water mark when the work was queued. IDs from this one up were not assigned yet.
+    pub(super) first_new_id: ObjectId,
+    /// Objects that the secondary has created and that are still empty there.
+    pub(super) empty_on_secondary: IdSet,
+    /// For each object, how often it was found to differ after it had been considered in sync.
+    pub(super) mismatch_counts: FxHashMap<u64, u32>,
+    /// The sequence number that the secondary must apply before it processes content queries. It
+    /// covers the directory entries and the objects placed by live operations.
+    pub(super) query_after: Seq,
+    /// A test hook that is called at points where no lock is held.
     #[cfg(test)]
-    pub(super) between: Option<&'a dyn Fn()>,
-    /// For reading content.
+    pub(super) unlocked_hook: Option<&'a dyn Fn()>,
+    /// A reusable buffer for reading content.
     pub(super) buffer: Vec<u8>,
-    /// Of the table of objects, when this began.
-    failures: u64,
-    /// Questions so far, and answers that nobody has waited for yet.
-    queries: u64,
-    answers: FxHashMap<u64, Said>,
-    flow: SendWindow,
+    /// The failure count of the object table when the resync began.
+    initial_table_failures: u64,
+    /// The number of queries sent. `responses` holds the responses that have not been consumed yet.
+    query_count: u64,
+    responses: FxHashMap<u64, QueryResult>,
+    send_window: SendWindow,
 }
 
-/// Objects whose content or attributes may differ.
+/// The queues of objects whose content or attributes may differ.
 #[derive(Default)]
-pub(super) struct Contents {
-    /// With their size as it was found.
-    pub listed: VecDeque<(ObjectId, u64)>,
-    /// Of those, what has been compared by size and time already, and differs.
+pub(super) struct ContentQueue {
+    /// The queued objects, each with its size at the time it was queued.
+    pub queued: VecDeque<(ObjectId, u64)>,
+    /// Files whose size or modification time has been found to differ.
     pub differing: VecDeque<(ObjectId, u64)>,
-    /// What is being asked for or sent. An object is here once, until its last part is through.
-    pub files: FxHashMap<u64, File>,
-    /// The one of those that goes on in the next round.
-    pub large: Option<ObjectId>,
+    /// The transfers in progress. An object has one entry until its last part is complete.
+    pub files: FxHashMap<u64, FileSync>,
+    /// The file whose transfer continues in the next round.
+    pub continued: Option<ObjectId>,
     pub rounds: VecDeque<Round>,
-    pub density: Density,
+    pub density: DiffDensity,
 }
 
-/// A file that is only glanced at.
-pub(super) struct Glance {
+/// A file that is compared by size and modification time only.
+pub(super) struct StatCheck {
     pub id: ObjectId,
-    /// As it was found here.
+    /// The local size at the time the file was queued.
     pub size: u64,
-    /// What the secondary has.
-    pub there: Option<(u64, Stamp)>,
+    /// The size and modification time on the secondary, or `None` if it lacks the file.
+    pub remote_stat: Option<(u64, Timestamp)>,
 }
 
-/// Objects that one question covers.
+/// The objects that one query covers.
 #[derive(Default)]
 pub(super) struct Round {
     pub parts: Vec<Part>,
-    /// Compared by size and time only.
-    pub glances: Vec<Glance>,
-    /// The question, and for each of its pieces the part and the offset.
-    pub asked: Option<(u64, Vec<(usize, u64)>)>,
+    /// The files that are compared by size and modification time only.
+    pub stat_checks: Vec<StatCheck>,
+    /// The query number and, for each chunk of the query, the index of its part and its offset.
+    pub query: Option<(u64, Vec<(usize, u64)>)>,
 }
 
-/// Keeps what is under way bounded.
+/// Limits the amount of unacknowledged data and the send rate.
 struct SendWindow {
     window: VecDeque<(Seq, usize)>,
-    in_window: usize,
+    bytes_in_flight: usize,
     sent: u64,
-    began: Instant,
-    /// Most bytes to send in a second; 0 for no limit.
+    started_at: Instant,
+    /// The rate limit in bytes per second, or 0 for no limit.
     max_rate: u64,
 }
 
 impl SendWindow {
-    fn note(&mut self, seq: Seq, bytes: usize) {
+    fn record(&mut self, seq: Seq, bytes: usize) {
         self.window.push_back((seq, bytes));
-        self.in_window += bytes;
+        self.bytes_in_flight += bytes;
         self.sent += bytes as u64;
     }
 
-    /// What has to be applied before more is sent.
-    fn overdue(&mut self) -> Option<Seq> {
-        let (seq, bytes) = if self.in_window > RESYNC_WINDOW {
+    /// If the window is full, removes and returns the oldest operation, which must be applied
+    /// before more is sent.
+    fn pop_if_full(&mut self) -> Option<Seq> {
+        let (seq, bytes) = if self.bytes_in_flight > RESYNC_WINDOW {
             self.window.pop_front()?
         } else {
             return None;
         };
-        self.in_window -= bytes;
+        self.bytes_in_flight -= bytes;
         Some(seq)
     }
 
-    fn ahead_of_rate(&self) -> Option<Duration> {
+    fn rate_limit_delay(&self) -> Option<Duration> {
         if self.max_rate == 0 {
             return None;
         }
         let due = Duration::from_secs_f64(self.sent as f64 / self.max_rate as f64);
-        // A tenth of a second at a time: pauses shorter than that are not kept.
-        due.checked_sub(self.began.elapsed())
+        // Pauses of up to 10 ms are skipped; they accumulate into a longer one.
+        due.checked_sub(self.started_at.elapsed())
             .filter(|pause| *pause > Duration::from_millis(10))
     }
 }
 
-impl<'a> Sync<'a> {
-    /// Prepares the resync of session `epoch`, which sends at most `max_rate` bytes in a second; 0 for no limit.
+impl<'a> ResyncSource<'a> {
+    /// Prepares the resync of session `epoch`. `max_rate` is the rate limit in bytes per second, or
+    /// 0 for no limit.
     pub fn new(
-        volume: &'a Volume,
+        volume: &'a ReplicatedDir,
         stream: &'a impl ResyncStream,
         progress: &'a Progress,
         epoch: u32,
         plan: Plan,
         max_rate: u64,
-    ) -> Sync<'a> {
-        Sync {
+    ) -> ResyncSource<'a> {
+        ResyncSource {
             volume,
             stream,
             progress,
@@ -190,51 +202,52 @@ impl<'a> Sync<'a> {
             scope: Arc::new(Scope::new(epoch, &plan)),
             plan,
             directories: VecDeque::new(),
-            contents: Contents::default(),
-            born: ObjectId::ROOT,
-            empty: IdSet::default(),
-            surprises: FxHashMap::default(),
-            named: 0,
+            contents: ContentQueue::default(),
+            first_new_id: ObjectId::ROOT,
+            empty_on_secondary: IdSet::default(),
+            mismatch_counts: FxHashMap::default(),
+            query_after: 0,
             #[cfg(test)]
-            between: None,
+            unlocked_hook: None,
             buffer: Vec::new(),
-            failures: volume.objects.table.failures(),
-            queries: 0,
-            answers: FxHashMap::default(),
-            flow: SendWindow {
+            initial_table_failures: volume.objects.table.read_failures(),
+            query_count: 0,
+            responses: FxHashMap::default(),
+            send_window: SendWindow {
                 window: VecDeque::new(),
-                in_window: 0,
+                bytes_in_flight: 0,
                 sent: 0,
-                began: Instant::now(),
+                started_at: Instant::now(),
                 max_rate,
             },
         }
     }
 
-    /// Runs until the secondary differs in nothing but what is being written; then `finish` makes the pair a mirror
-    /// unless something has arrived meanwhile.
+    /// Runs until the copies differ only by writes in flight. It then calls `finish`, which puts
+    /// the pair in sync, or returns false if new work was queued in the meantime.
     pub fn run(
         mut self,
-        ask: &mut dyn BulkChannel,
+        bulk: &mut dyn BulkChannel,
         finish: impl Fn() -> bool,
     ) -> Result<(), ResyncError> {
-        self.progress.names.store(true, Relaxed);
-        // An earlier session's: in this one nothing arrives before a directory is known.
-        self.volume.arrivals.lock().clear();
+        self.progress.is_comparing_names.store(true, Relaxed);
+        // These entries are from an earlier session. In this one, nothing is queued before a
+        // directory is in sync.
+        self.volume.resync_queue.lock().clear();
         // The secondary has emptied its staging directory. This must precede `begin`: a link that
         // still finds its file staged has then marked its directory before the plan is made.
-        self.volume.ongoing.staged.lock().clear();
+        self.volume.resync_state.staged.lock().clear();
         self.begin();
         let mut purged = false;
         loop {
-            self.take_arrivals();
+            self.drain_resync_queue();
             while let Some(directory) = self.directories.pop_front() {
-                self.names(directory)?;
-                self.take_arrivals();
+                self.sync_directory(directory)?;
+                self.drain_resync_queue();
             }
-            self.named = self.stream.given();
-            self.ask_made(ask)?;
-            self.take_arrivals();
+            self.query_after = self.stream.last_seq();
+            self.query_created(bulk)?;
+            self.drain_resync_queue();
             if !self.directories.is_empty() {
                 continue;
             }
@@ -242,93 +255,104 @@ impl<'a> Sync<'a> {
                 point("purge-before-sending");
                 self.push(&Op::new(kind::SYNC_PURGE, ObjectId::ROOT), true)?;
                 point("purge-sent");
-                self.progress.names.store(false, Relaxed);
+                self.progress.is_comparing_names.store(false, Relaxed);
                 purged = true;
             }
-            if self.content(ask)? {
+            if self.sync_content(bulk)? {
                 continue;
             }
-            // What was sent last may not have fitted.
-            if self.ask_made(ask)? || !self.volume.arrivals.lock().is_empty() {
+            // The secondary may have been unable to apply the most recent operations.
+            if self.query_created(bulk)? || !self.volume.resync_queue.lock().is_empty() {
                 continue;
             }
-            // Something that is there may have passed for gone; a comparison of everything does not need to know it.
-            if !self.scope.everything && self.volume.objects.table.failures() != self.failures {
-                let _ = self.give_up(ObjectId::ROOT);
+            // After a failure of the object table, an existing object may have been treated as
+            // removed. A full comparison does not depend on the table for that.
+            if !self.scope.everything
+                && self.volume.objects.table.read_failures() != self.initial_table_failures
+            {
+                let _ = self.require_full_resync(ObjectId::ROOT);
                 return Err(ResyncError::Local(ObjectId::ROOT, Errno::IO));
             }
             if finish() {
                 tracing::info!(
                     objects = self.progress.files.1.load(Relaxed),
                     bytes_sent = self.progress.bytes.2.load(Relaxed),
-                    seconds = self.flow.began.elapsed().as_secs_f32(),
+                    seconds = self.send_window.started_at.elapsed().as_secs_f32(),
                     "resync done"
                 );
                 return Ok(());
             }
-            if !self.stream.runs(self.epoch) {
+            if !self.stream.is_session_active(self.epoch) {
                 return Err(ResyncError::Connection);
             }
         }
     }
 
-    /// From here on live operations travel where the secondary knows what they change.
+    /// Starts replicating live operations on objects that are in sync.
     ///
-    /// Until now none did, in this session: each of them had its mark before it was not sent. So what the activity log
-    /// holds once the scope counts is added to the plan: nothing fell between both.
+    /// Until now, this session has replicated none, and each of them was recorded in the activity
+    /// log before it was skipped. The content of the activity log is added to the plan after the
+    /// scope has taken effect, so no operation is missed.
     fn begin(&mut self) {
         self.volume
-            .ongoing
+            .resync_state
             .begin(Scope::new(self.epoch, &self.plan));
         if !self.plan.dirty.is_everything()
             && let Some(activity_log) = &self.volume.activity_log
         {
             self.plan.dirty = self.plan.dirty.union(&activity_log.dirty());
         }
-        let young = if self.plan.dirty.is_everything() {
+        let new_objects = if self.plan.dirty.is_everything() {
             Vec::new()
         } else {
-            self.young()
+            self.include_new_objects()
         };
         self.scope = self
             .volume
-            .ongoing
+            .resync_state
             .begin(Scope::new(self.epoch, &self.plan));
         if self.scope.everything {
             self.directories.push_back(ObjectId::ROOT);
         } else {
-            self.expand(young);
+            self.queue_planned_objects(new_objects);
         }
     }
 
-    /// Objects above the plan's floor. The secondary may not have them, or under no id: then their directories have to
-    /// tell. Mostly these are marked; a checkpoint that just missed an object, or the secondary's own that was cleared
-    /// before the floor rose, leaves them unmarked.
-    fn young(&mut self) -> Vec<(ObjectId, Kind)> {
+    /// Returns the objects above the plan's ID high-water mark, and adds their parent directories
+    /// to the plan.
+    ///
+    /// The secondary may lack these objects or have no ID for them, so the entries of their parents
+    /// must be sent. Usually the parents are dirty already. They are not if a checkpoint just
+    /// missed an object, or if the secondary's dirty region was cleared before the high-water mark
+    /// rose.
+    fn include_new_objects(&mut self) -> Vec<(ObjectId, Kind)> {
         let table = &self.volume.objects.table;
-        self.born = table.birth_floor();
-        let floor = self.plan.dirty.birth_floor;
-        let young = table.known_in(ObjectId(floor.0 + 1), ObjectId(u64::MAX));
-        let parents: FxHashSet<ObjectId> = young
+        self.first_new_id = table.next_id();
+        let id_high_water = self.plan.dirty.id_high_water;
+        let new_objects = table.objects_in_range(ObjectId(id_high_water.0 + 1), ObjectId(u64::MAX));
+        let parents: FxHashSet<ObjectId> = new_objects
             .iter()
-            .filter_map(|(id, _)| table.look(*id, |entry| entry.parent))
+            .filter_map(|(id, _)| table.with_entry(*id, |entry| entry.parent))
             .collect();
         let keys = parents
             .into_iter()
-            .map(|dir| MarkKey::object(Aspect::Entries, dir));
-        let unmarked: Vec<MarkKey> = keys.filter(|key| !self.plan.dirty.covers(*key)).collect();
-        self.plan.dirty = self.plan.dirty.union(&DirtySet::new(unmarked, floor));
-        young
+            .map(|dir| RegionKey::object(Aspect::Entries, dir));
+        let uncovered: Vec<RegionKey> = keys.filter(|key| !self.plan.dirty.covers(*key)).collect();
+        self.plan.dirty = self
+            .plan
+            .dirty
+            .union(&DirtySet::new(uncovered, id_high_water));
+        new_objects
     }
 
-    /// The existing objects that the plan names.
-    fn expand(&mut self, young: Vec<(ObjectId, Kind)>) {
+    /// Queues the existing objects that the plan covers.
+    fn queue_planned_objects(&mut self, new_objects: Vec<(ObjectId, Kind)>) {
         let table = &self.volume.objects.table;
         let mut found: FxHashSet<(ObjectId, bool)> = FxHashSet::default();
         for key in self.plan.dirty.keys() {
             let (first, last) = key.objects();
-            let names = key.aspect() == Aspect::Entries;
-            let wanted = |kind: Kind| match key.aspect() {
+            let is_entries = key.aspect() == Aspect::Entries;
+            let matches_aspect = |kind: Kind| match key.aspect() {
                 Aspect::Content => kind == Kind::File,
                 Aspect::Entries => kind == Kind::Directory,
                 Aspect::Attrs => true,
@@ -336,22 +360,22 @@ impl<'a> Sync<'a> {
             if matches!(key.level(), Level::Extent | Level::Object) {
                 found.extend(
                     table
-                        .look(first, |entry| entry.kind)
-                        .filter(|kind| wanted(*kind))
-                        .map(|_| (first, names)),
+                        .with_entry(first, |entry| entry.kind)
+                        .filter(|kind| matches_aspect(*kind))
+                        .map(|_| (first, is_entries)),
                 );
             } else {
                 found.extend(
                     table
-                        .known_in(first, last)
+                        .objects_in_range(first, last)
                         .into_iter()
-                        .filter(|(_, kind)| wanted(*kind))
-                        .map(|(id, _)| (id, names)),
+                        .filter(|(_, kind)| matches_aspect(*kind))
+                        .map(|(id, _)| (id, is_entries)),
                 );
             }
         }
         found.extend(
-            young
+            new_objects
                 .into_iter()
                 .map(|(id, kind)| (id, kind == Kind::Directory)),
         );
@@ -360,94 +384,101 @@ impl<'a> Sync<'a> {
             .filter(|(id, _)| !self.volume.objects.table.is_local(*id))
             .collect();
         found.sort_unstable();
-        for (id, names) in found {
-            if names {
+        for (id, is_entries) in found {
+            if is_entries {
                 self.directories.push_back(id);
             } else {
-                self.add_content(id);
+                self.queue_content(id);
             }
         }
     }
 
-    /// The content or the attributes of an object may differ.
-    pub(super) fn add_content(&mut self, id: ObjectId) {
-        // What the secondary says of it must come after all that has travelled.
-        self.named = self.stream.given();
+    /// Queues an object whose content or attributes may differ.
+    pub(super) fn queue_content(&mut self, id: ObjectId) {
+        // The secondary's response about the object must reflect everything that has been sent so
+        // far.
+        self.query_after = self.stream.last_seq();
         let size = self
             .volume
             .objects
-            .any_fd(id)
+            .open_for_metadata(id)
             .and_then(rustix::fs::fstat)
             .map_or(0, |stat| stat.st_size as u64);
-        let size = match self.volume.objects.table.look(id, |entry| entry.kind) {
-            Some(Kind::File) if self.scope.unknown(id) => size,
+        let size = match self.volume.objects.table.with_entry(id, |entry| entry.kind) {
+            Some(Kind::File) if self.scope.is_fully_dirty(id) => size,
             Some(Kind::File) => self
                 .scope
                 .extents(id)
                 .iter()
-                .map(|at| size.saturating_sub(*at).min(crate::limits::JOURNAL_EXTENT))
+                .map(|at| {
+                    size.saturating_sub(*at)
+                        .min(crate::limits::ACTIVITY_LOG_EXTENT)
+                })
                 .sum(),
             _ => 0,
         };
-        self.list_content(id, size);
+        self.queue_content_with_size(id, size);
     }
 
-    pub(super) fn list_content(&mut self, id: ObjectId, size: u64) {
-        self.contents.listed.push_back((id, size));
+    pub(super) fn queue_content_with_size(&mut self, id: ObjectId, size: u64) {
+        self.contents.queued.push_back((id, size));
         self.progress.files.0.fetch_add(1, Relaxed);
         self.progress.bytes.0.fetch_add(size, Relaxed);
     }
 
-    /// Objects that live operations brought into known directories.
-    pub(super) fn take_arrivals(&mut self) {
-        let arrived = std::mem::take(&mut *self.volume.arrivals.lock());
-        for id in arrived {
-            if self.volume.objects.table.look(id, |entry| entry.kind) == Some(Kind::Directory)
-                && !self.volume.names_known(id, self.epoch)
+    /// Queues the objects that live operations have brought into directories that are in sync.
+    pub(super) fn drain_resync_queue(&mut self) {
+        let ids = std::mem::take(&mut *self.volume.resync_queue.lock());
+        for id in ids {
+            if self.volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory)
+                && !self.volume.entries_in_sync(id, self.epoch)
             {
                 self.directories.push_back(id);
-            } else if !self.volume.content_known(id, self.epoch) {
-                self.add_content(id);
+            } else if !self.volume.content_in_sync(id, self.epoch) {
+                self.queue_content(id);
             }
         }
     }
 
-    /// Sends one operation of the resync and keeps what is in flight bounded: the application's operations
-    /// wait behind it.
+    /// Sends one resync operation and accounts for it in the send window. The window is bounded
+    /// because the application's operations queue behind it.
     pub(super) fn push(&mut self, op: &Op<'_>, flush: bool) -> Result<Seq, ResyncError> {
         let seq = self.stream.push(op, flush).ok_or(ResyncError::Connection)?;
         point("resync-sent");
-        self.progress.given.store(seq, Relaxed);
-        self.flow.note(seq, op.payload.len() + op.body.len() + 80);
+        self.progress.last_seq.store(seq, Relaxed);
+        self.send_window
+            .record(seq, op.payload.len() + op.body.len() + 80);
         Ok(seq)
     }
 
-    /// Whether the object has lost its last name that is not excluded. Not asked in the middle of a removal, which may fail.
+    /// Returns true if the object has lost its last non-excluded name. Takes the object's lock, so
+    /// that a removal in progress, which may still fail, is not observed.
     pub(super) fn is_gone(&self, id: ObjectId) -> bool {
         let objects = &self.volume.objects;
-        let _held = objects.locks.one(id);
-        self.volume.stays(id) || objects.table.look(id, |_| ()).is_none()
+        let _guard = objects.locks.lock_one(id);
+        self.volume.is_unreplicated(id) || objects.table.with_entry(id, |_| ()).is_none()
     }
 
-    /// The secondary may wait for this object, and may have other names of what was removed here: it is told.
-    pub(super) fn gone(&mut self, id: ObjectId) -> Result<(), ResyncError> {
+    /// Notifies the secondary that the object no longer exists. The secondary may be waiting for
+    /// its content, or may have other names for it.
+    pub(super) fn send_gone(&mut self, id: ObjectId) -> Result<(), ResyncError> {
         self.push(&Op::new(kind::SYNC_GONE, id), false).map(drop)
     }
 
-    /// Waits until the window has room, and no more was sent than the rate allows. Not while holding an object's
-    /// lock.
-    pub(super) fn pace(&mut self) -> Result<(), ResyncError> {
+    /// Waits until the send window has capacity and the rate limit allows more data. Must not be
+    /// called with an object lock held.
+    pub(super) fn throttle(&mut self) -> Result<(), ResyncError> {
         #[cfg(test)]
-        if let Some(between) = self.between {
-            between();
+        if let Some(unlocked_hook) = self.unlocked_hook {
+            unlocked_hook();
         }
-        while let Some(seq) = self.flow.overdue() {
+        while let Some(seq) = self.send_window.pop_if_full() {
             if !self.stream.wait_applied(seq) {
                 return Err(ResyncError::Connection);
             }
         }
-        while let Some(pause) = self.flow.ahead_of_rate() {
-            if !self.stream.push_out() {
+        while let Some(pause) = self.send_window.rate_limit_delay() {
+            if !self.stream.flush_pending() {
                 return Err(ResyncError::Connection);
             }
             std::thread::sleep(pause.min(Duration::from_millis(100)));
@@ -455,76 +486,78 @@ impl<'a> Sync<'a> {
         Ok(())
     }
 
-    /// Asks the secondary; the answer comes with [`Sync::answer`].
-    pub(super) fn ask(
+    /// Sends a query and returns its number, for [`ResyncSource::await_response`].
+    pub(super) fn send_query(
         &mut self,
-        ask: &mut dyn BulkChannel,
-        question: Question,
+        bulk: &mut dyn BulkChannel,
+        request: QueryRequest,
         after: Seq,
     ) -> Result<u64, ResyncError> {
-        if !self.stream.push_out() {
+        if !self.stream.flush_pending() {
             return Err(ResyncError::Connection);
         }
-        self.queries += 1;
+        self.query_count += 1;
         let query = Query {
-            number: self.queries,
-            question,
+            number: self.query_count,
+            request,
         };
-        ask.send(&query, after).map_err(ResyncError::Bulk)?;
-        Ok(self.queries)
+        bulk.send(&query, after).map_err(ResyncError::Bulk)?;
+        Ok(self.query_count)
     }
 
-    /// The answer to question `number`.
-    pub(super) fn answer(
+    /// Waits for the response to query `query_id`.
+    pub(super) fn await_response(
         &mut self,
-        ask: &mut dyn BulkChannel,
-        number: u64,
-    ) -> Result<Said, ResyncError> {
+        bulk: &mut dyn BulkChannel,
+        query_id: u64,
+    ) -> Result<QueryResult, ResyncError> {
         loop {
-            if let Some(said) = self.answers.remove(&number) {
-                return Ok(said);
+            if let Some(result) = self.responses.remove(&query_id) {
+                return Ok(result);
             }
-            let answer = ask.receive().map_err(ResyncError::Bulk)?;
+            let response = bulk.receive().map_err(ResyncError::Bulk)?;
             self.progress.steps.fetch_add(1, Relaxed);
-            if answer.number > self.queries {
-                return Err(ResyncError::nonsense());
+            if response.number > self.query_count {
+                return Err(ResyncError::unexpected_response());
             }
-            self.answers.insert(answer.number, answer.said);
+            self.responses.insert(response.number, response.result);
         }
     }
 
-    /// Nobody knows what the secondary has: the next resync compares everything.
-    pub(super) fn give_up(&self, id: ObjectId) -> ResyncError {
+    /// Marks everything as dirty, so that the next resync is a full comparison. Used when the
+    /// secondary's state is unknown.
+    pub(super) fn require_full_resync(&self, id: ObjectId) -> ResyncError {
         if let Some(activity_log) = &self.volume.activity_log
-            && let Err(why) = activity_log
+            && let Err(err) = activity_log
                 .begin()
-                .mark_keys(Aspect::ALL.into_iter().map(MarkKey::all))
+                .mark_keys(Aspect::ALL.into_iter().map(RegionKey::all))
         {
-            tracing::error!(%why, "change tracking cannot be written");
+            tracing::error!(%err, "failed to write the activity log");
         }
-        ResyncError::Hopeless(id)
+        ResyncError::PersistentMismatch(id)
     }
 
-    /// What is gone meanwhile needs no sync; anything else that cannot be read stops it.
-    pub(super) fn unless_gone<T>(id: ObjectId, result: Sys<T>) -> Result<Option<T>, ResyncError> {
+    /// Maps the errors for a removed object to `None`, because it needs no resync. Any other read
+    /// error aborts the resync.
+    pub(super) fn none_if_gone<T>(id: ObjectId, result: Sys<T>) -> Result<Option<T>, ResyncError> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(Errno::STALE | Errno::NOENT) => Ok(None),
-            Err(why) => Err(ResyncError::Local(id, why)),
+            Err(err) => Err(ResyncError::Local(id, err)),
         }
     }
 }
 
 impl ResyncError {
-    pub(super) fn nonsense() -> ResyncError {
-        ResyncError::Bulk("the answer is not to this question".into())
+    pub(super) fn unexpected_response() -> ResyncError {
+        ResyncError::Bulk("the response does not match the query".into())
     }
 }
 
-impl Drop for Sync<'_> {
-    /// A resync that broke off leaves nothing behind: the next secondary knows none of it.
+impl Drop for ResyncSource<'_> {
+    /// Clears the state of an interrupted resync, because it does not apply to the next session.
     fn drop(&mut self) {
-        self.volume.ongoing.end();
+        self.volume.resync_state.end();
         self.volume.cursors.clear();
     }
 }

@@ -17,7 +17,7 @@ mod tests;
 #[expect(unsafe_code, reason = "the kernel borrows buffers by address")]
 mod uring;
 
-pub use crate::sys::Flow;
+pub use crate::sys::TcpSendStats;
 pub use send_queue::SendQueue;
 
 use parking_lot::Mutex;
@@ -234,9 +234,9 @@ impl Link {
             .is_ok_and(|ready| ready == PollFlags::OUT)
     }
 
-    /// Returns TCP's account of the bytes sent, or `None` if the kernel does not provide it.
-    pub fn flow(&self) -> Option<Flow> {
-        crate::sys::tcp_flow(&self.stream).ok()
+    /// Returns TCP's send statistics, or `None` if the kernel does not provide them.
+    pub fn send_stats(&self) -> Option<TcpSendStats> {
+        crate::sys::tcp_send_stats(&self.stream).ok()
     }
 
     /// Closes both directions. Blocked and later sends fail. Receives return the bytes that have

@@ -23,13 +23,13 @@ enum Variant {
 }
 
 /// One end of a connection.
-struct End {
+struct Endpoint {
     link: Arc<Link>,
     receiver: Receiver,
 }
 
 impl Variant {
-    fn open(self, stream: TcpStream) -> End {
+    fn open(self, stream: TcpStream) -> Endpoint {
         let rings = match self {
             Variant::Plain => None,
             Variant::FixedReader => Some(create_rings(ReaderThread::Fixed).unwrap()),
@@ -40,7 +40,7 @@ impl Variant {
             }
         };
         let (link, receiver) = assemble(stream, rings.map(Ok)).unwrap();
-        End { link, receiver }
+        Endpoint { link, receiver }
     }
 }
 
@@ -69,7 +69,7 @@ fn socket_pair() -> (TcpStream, TcpStream) {
     (near, far)
 }
 
-fn for_each_variant(test: impl Fn(End, End)) {
+fn for_each_variant(test: impl Fn(Endpoint, Endpoint)) {
     for variant in variants() {
         eprintln!("{variant:?}");
         let (near, far) = socket_pair();

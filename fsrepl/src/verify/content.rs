@@ -1,13 +1,13 @@
-//! Content, by digests of blocks: rounds of many pieces, the next one asked while this one is read here, so that both
-//! nodes read at the same time.
+//! Content comparison by block digests. Each round covers many chunks. The next round is queried
+//! while the current one is read locally, so both nodes read at the same time.
 
-use super::{Difference, How, Verify, VerifyError, found, nonsense};
+use super::{Difference, DifferenceKind, Verifier, VerifyError, differences, invalid_response};
 use crate::id::ObjectId;
 use crate::limits::{
-    COMPARE_BLOCK, COMPARE_FINE, RESYNC_PIECE, RESYNC_ROUND, RESYNC_ROUND_BYTES, VERIFY_HOLE,
+    COMPARE_BLOCK, COMPARE_FINE, RESYNC_CHUNK, RESYNC_ROUND, RESYNC_ROUND_BYTES, VERIFY_HOLE,
 };
 use crate::objects::OpenObject;
-use crate::op::{Digests, Question, Said};
+use crate::op::{Digests, QueryRequest, QueryResult};
 use crate::resync::digest::{self, Digest, HOLE, Reader};
 use crate::sys;
 use rustc_hash::FxHashMap;
@@ -16,226 +16,258 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Object, offset, length.
-type Piece = (ObjectId, u64, u32);
+/// A range of a file: object, offset and length.
+type Chunk = (ObjectId, u64, u32);
 
-/// The files of a part, taken apart into pieces.
-struct Pieces {
+/// Splits the files of a batch into chunks.
+struct ChunkSource {
     files: VecDeque<ObjectId>,
-    /// The file that is being taken apart, where, and its size.
+    /// The file that is being split, the current offset, and the file's size.
     open: Option<(Arc<OpenObject>, u64, u64)>,
 }
 
-/// The content of a part's files, the first round asked.
-pub(super) struct Content {
-    pieces: Pieces,
-    next: Option<(u64, Vec<Piece>)>,
+/// The content comparison of a batch, with its first round already queried.
+pub(super) struct ContentComparison {
+    chunks: ChunkSource,
+    next: Option<(u64, Vec<Chunk>)>,
 }
 
-/// Whether two digests of blocks of this length say that an application reads the same: zeros that take no space
-/// read as zeros.
-fn same(here: &Digest, there: &Digest, length: usize) -> bool {
-    let zeros = |digest: &Digest| *digest == HOLE || *digest == digest::of(&vec![0; length]);
-    here == there || (*here == HOLE || *there == HOLE) && zeros(here) && zeros(there)
+/// Returns true if two blocks of `length` bytes read the same to an application. A hole is equal to
+/// a block of zeros.
+fn blocks_match(local: &Digest, remote: &Digest, length: usize) -> bool {
+    let zeros =
+        |digest: &Digest| *digest == HOLE || *digest == digest::block_digest(&vec![0; length]);
+    local == remote || (*local == HOLE || *remote == HOLE) && zeros(local) && zeros(remote)
 }
 
-impl Verify<'_> {
-    /// Asks about the beginning of the content of these files.
+impl Verifier<'_> {
+    /// Queries the first round of the content of `files`.
     pub(super) fn begin_content(
         &mut self,
         files: VecDeque<ObjectId>,
-    ) -> Result<Content, VerifyError> {
-        let mut pieces = Pieces { files, open: None };
-        let next = self.round(&mut pieces)?;
-        Ok(Content { pieces, next })
+    ) -> Result<ContentComparison, VerifyError> {
+        let mut chunks = ChunkSource { files, open: None };
+        let next = self.query_round(&mut chunks)?;
+        Ok(ContentComparison { chunks, next })
     }
 
-    /// Compares the content of these files.
-    pub(super) fn content(&mut self, content: Content) -> Result<(), VerifyError> {
-        let Content {
-            mut pieces,
+    /// Completes the content comparison of a batch.
+    pub(super) fn compare_content(
+        &mut self,
+        content: ContentComparison,
+    ) -> Result<(), VerifyError> {
+        let ContentComparison {
+            mut chunks,
             mut next,
         } = content;
         while let Some((number, round)) = next {
-            next = self.round(&mut pieces)?;
+            next = self.query_round(&mut chunks)?;
             let mut suspects: Vec<(ObjectId, u64)> = Vec::new();
             let mut bytes = 0;
-            let here = round
+            let local_digests = round
                 .iter()
-                .map(|piece| self.digests(*piece, COMPARE_BLOCK))
+                .map(|chunk| self.read_local_digests(*chunk, COMPARE_BLOCK))
                 .collect::<Result<Vec<_>, _>>()?;
-            let Said::Blocks(there) = self.answer(number)? else {
-                return Err(nonsense());
+            let QueryResult::Blocks(remote) = self.wait_for_response(number)? else {
+                return Err(invalid_response());
             };
-            if there.len() != round.len() {
-                return Err(nonsense());
+            if remote.len() != round.len() {
+                return Err(invalid_response());
             }
-            for ((piece, here), (size, there)) in round.iter().zip(here).zip(there) {
-                bytes += u64::from(piece.2);
-                let Some((mine, here)) = here else { continue };
-                let suspect = |at: u64| (piece.0, at);
+            for ((chunk, local_digests), (size, remote)) in
+                round.iter().zip(local_digests).zip(remote)
+            {
+                bytes += u64::from(chunk.2);
+                let Some((local_size, local_digests)) = local_digests else {
+                    continue;
+                };
+                let suspect = |position: u64| (chunk.0, position);
                 suspects.extend(
-                    unequal(piece.1, (mine, &here), (size, &there), COMPARE_BLOCK)
-                        .into_iter()
-                        .map(suspect),
+                    differing_blocks(
+                        chunk.1,
+                        (local_size, &local_digests),
+                        (size, &remote),
+                        COMPARE_BLOCK,
+                    )
+                    .into_iter()
+                    .map(suspect),
                 );
             }
             self.recheck_blocks(&suspects)?;
-            self.pace(bytes)?;
+            self.throttle(bytes)?;
         }
         Ok(())
     }
 
-    /// Asks about as many pieces as one question covers; none when there are none left.
-    fn round(&mut self, pieces: &mut Pieces) -> Result<Option<(u64, Vec<Piece>)>, VerifyError> {
+    /// Queries as many chunks as fit into one round. Returns `None` if none remain.
+    fn query_round(
+        &mut self,
+        chunks: &mut ChunkSource,
+    ) -> Result<Option<(u64, Vec<Chunk>)>, VerifyError> {
         let (mut round, mut bytes) = (Vec::new(), 0);
         while round.len() < RESYNC_ROUND && bytes < RESYNC_ROUND_BYTES {
-            let Some(piece) = self.piece(pieces)? else {
+            let Some(chunk) = self.next_chunk(chunks)? else {
                 break;
             };
-            bytes += u64::from(piece.2);
-            round.push(piece);
+            bytes += u64::from(chunk.2);
+            round.push(chunk);
         }
         if round.is_empty() {
             return Ok(None);
         }
-        let question = Question::Blocks {
-            direct: self.manner.direct,
+        let request = QueryRequest::Blocks {
+            direct: self.options.direct,
             block: COMPARE_BLOCK as u32,
-            pieces: round.clone(),
+            ranges: round.clone(),
         };
-        Ok(Some((self.ask(question)?, round)))
+        Ok(Some((self.send_query(request)?, round)))
     }
 
-    /// The next piece. Long holes are asked about as such.
-    fn piece(&mut self, pieces: &mut Pieces) -> Result<Option<Piece>, VerifyError> {
+    /// Returns the next chunk. Long holes are skipped as far as the secondary confirms them.
+    fn next_chunk(&mut self, chunks: &mut ChunkSource) -> Result<Option<Chunk>, VerifyError> {
         loop {
-            if pieces.open.is_none() {
-                let Some(id) = pieces.files.pop_front() else {
+            if chunks.open.is_none() {
+                let Some(id) = chunks.files.pop_front() else {
                     return Ok(None);
                 };
-                let live = self.unless_gone(id, self.volume.objects.for_reading(id))?;
-                let sized = |live: Arc<OpenObject>| {
-                    rustix::fs::fstat(&*live)
+                let file =
+                    self.ignore_if_deleted(id, self.replicated_dir.objects.open_for_reading(id))?;
+                let sized = |file: Arc<OpenObject>| {
+                    rustix::fs::fstat(&*file)
                         .ok()
-                        .map(|stat| (live, 0, stat.st_size as u64))
+                        .map(|stat| (file, 0, stat.st_size as u64))
                 };
-                pieces.open = live.and_then(sized);
+                chunks.open = file.and_then(sized);
             }
-            let Some((live, at, size)) = &mut pieces.open else {
+            let Some((file, position, size)) = &mut chunks.open else {
                 continue;
             };
-            if *at >= *size {
-                pieces.open = None;
+            if *position >= *size {
+                chunks.open = None;
                 continue;
             }
-            let (id, from) = (live.id, *at);
-            let data = sys::next_data(&**live, from)
+            let (id, from) = (file.id, *position);
+            let data = sys::next_data(&**file, from)
                 .ok()
                 .flatten()
                 .unwrap_or(*size)
                 .min(*size);
             if data - from >= VERIFY_HOLE {
-                // Data there begins within the hole, or not at all.
-                let number = self.ask(Question::Data(id, from))?;
-                let Said::Data(there) = self.answer(number)? else {
-                    return Err(nonsense());
+                // Find out where the secondary's data begins, which may be inside the local hole.
+                let number = self.send_query(QueryRequest::Data(id, from))?;
+                let QueryResult::Data(remote) = self.wait_for_response(number)? else {
+                    return Err(invalid_response());
                 };
-                let next = there.unwrap_or(u64::MAX).clamp(from, data);
+                let next = remote.unwrap_or(u64::MAX).clamp(from, data);
                 let next = next - next % COMPARE_BLOCK as u64;
-                self.go_on()?;
+                self.check_stopped()?;
                 if next > from {
-                    *at = next;
+                    *position = next;
                     continue;
                 }
             }
-            let length = (*size - from).min(RESYNC_PIECE as u64);
-            *at = from + length;
+            let length = (*size - from).min(RESYNC_CHUNK as u64);
+            *position = from + length;
             return Ok(Some((id, from, length as u32)));
         }
     }
 
-    /// This node's digests of a piece, with the size of the file; none if it is gone.
-    fn digests(
+    /// Returns the file's size and the local digests of a chunk, or `None` if the file no longer
+    /// exists.
+    fn read_local_digests(
         &self,
-        (id, offset, length): Piece,
+        (id, offset, length): Chunk,
         block: usize,
     ) -> Result<Option<(u64, Vec<Digest>)>, VerifyError> {
-        let Some(live) = self.unless_gone(id, self.volume.objects.for_reading(id))? else {
+        let Some(file) =
+            self.ignore_if_deleted(id, self.replicated_dir.objects.open_for_reading(id))?
+        else {
             return Ok(None);
         };
-        let direct = self.manner.direct;
-        let reader = Reader::of(live.as_fd(), direct).map_err(|why| match direct {
-            true => VerifyError::NotDirect("the file system here"),
-            false => VerifyError::Local(found::of(self.volume, id), why),
+        let direct = self.options.direct;
+        let reader = Reader::new(file.as_fd(), direct).map_err(|err| match direct {
+            true => VerifyError::DirectIoUnsupported("this node's file system"),
+            false => VerifyError::Local(differences::object_path(self.replicated_dir, id), err),
         })?;
-        let local = |why| VerifyError::Local(found::of(self.volume, id), why);
-        let size = rustix::fs::fstat(&*live).map_err(local)?.st_size as u64;
+        let local_error =
+            |err| VerifyError::Local(differences::object_path(self.replicated_dir, id), err);
+        let size = rustix::fs::fstat(&*file).map_err(local_error)?.st_size as u64;
         let length = u64::from(length).min(size.saturating_sub(offset));
         Ok(Some((
             size,
-            reader.digests(offset, length, block).map_err(local)?,
+            reader.digests(offset, length, block).map_err(local_error)?,
         )))
     }
 
-    /// These blocks seemed to differ: under the lock of their file, and after everything sent so far, they must not.
+    /// Rechecks suspect blocks under their file's lock, after everything sent so far has been
+    /// applied. Any remaining difference is real.
     fn recheck_blocks(&mut self, suspects: &[(ObjectId, u64)]) -> Result<(), VerifyError> {
-        let mut of: FxHashMap<u64, Vec<u64>> = FxHashMap::default();
+        let mut by_object: FxHashMap<u64, Vec<u64>> = FxHashMap::default();
         suspects
             .iter()
-            .for_each(|(id, at)| of.entry(id.0).or_default().push(*at));
-        let mut ids: Vec<_> = of.keys().copied().collect();
+            .for_each(|(id, position)| by_object.entry(id.0).or_default().push(*position));
+        let mut ids: Vec<_> = by_object.keys().copied().collect();
         ids.sort_unstable();
         for id in ids.into_iter().map(ObjectId) {
-            for blocks in of[&id.0].chunks(RESYNC_PIECE / COMPARE_BLOCK) {
-                self.go_on()?;
+            for blocks in by_object[&id.0].chunks(RESYNC_CHUNK / COMPARE_BLOCK) {
+                self.check_stopped()?;
                 self.recheck_file(id, blocks)?;
             }
         }
         Ok(())
     }
 
-    /// Some blocks of one file, a piece at most: that long the application waits.
+    /// Rechecks some blocks of one file. They amount to at most one chunk, which bounds how long
+    /// the application is blocked.
     fn recheck_file(&mut self, id: ObjectId, blocks: &[u64]) -> Result<(), VerifyError> {
         self.progress.rechecked.fetch_add(1, Relaxed);
-        let volume = self.volume;
-        let held = volume.objects.locks.one(id);
-        if volume.objects.is_orphan(id) || volume.objects.table.is_local(id) {
+        let replicated_dir = self.replicated_dir;
+        let guard = replicated_dir.objects.locks.lock_one(id);
+        if replicated_dir.objects.is_orphan(id) || replicated_dir.objects.table.is_local(id) {
             return Ok(());
         }
-        let pieces: Vec<Piece> = blocks
+        let chunks: Vec<Chunk> = blocks
             .iter()
-            .map(|at| (id, *at, COMPARE_BLOCK as u32))
+            .map(|position| (id, *position, COMPARE_BLOCK as u32))
             .collect();
-        let there = self.there(self.manner.direct, &pieces)?;
-        if self.manner.direct && there.iter().any(|(size, _)| *size == digest::UNKNOWN) {
-            // Unreadable, or only not in this way?
-            let cached = self.there(false, &pieces)?;
-            if cached.iter().any(|(size, _)| *size != digest::UNKNOWN) {
-                return Err(VerifyError::NotDirect("the secondary's file system"));
+        let remote = self.remote_digests(self.options.direct, &chunks)?;
+        if self.options.direct && remote.iter().any(|(size, _)| *size == digest::UNKNOWN_SIZE) {
+            // Distinguish an unreadable file from missing support for direct I/O.
+            let cached = self.remote_digests(false, &chunks)?;
+            if cached.iter().any(|(size, _)| *size != digest::UNKNOWN_SIZE) {
+                return Err(VerifyError::DirectIoUnsupported(
+                    "the secondary's file system",
+                ));
             }
         }
         let mut ranges = Vec::new();
-        for (piece, (size, there)) in pieces.iter().zip(there) {
-            let Some((mine, here)) = self.digests(*piece, COMPARE_FINE)? else {
+        for (chunk, (size, remote)) in chunks.iter().zip(remote) {
+            let Some((local_size, local_digests)) =
+                self.read_local_digests(*chunk, COMPARE_FINE)?
+            else {
                 return Ok(());
             };
-            let fine = unequal(piece.1, (mine, &here), (size, &there), COMPARE_FINE);
+            let fine = differing_blocks(
+                chunk.1,
+                (local_size, &local_digests),
+                (size, &remote),
+                COMPARE_FINE,
+            );
             ranges.extend(
                 fine.into_iter()
-                    .map(|at| (at, (mine - at).min(COMPARE_FINE as u64))),
+                    .map(|position| (position, (local_size - position).min(COMPARE_FINE as u64))),
             );
         }
-        drop(held);
-        // A file that is not there at all is told by its name.
+        drop(guard);
+        // A file that is missing entirely is reported by name.
         if !ranges.is_empty() && !self.absent.contains(id) && !self.is_excluded(id) {
-            let path = found::of(volume, id);
-            self.enter(
+            let path = differences::object_path(replicated_dir, id);
+            self.record_difference(
                 id,
                 Difference {
                     path,
-                    kind: How::Content,
-                    what: Vec::new(),
+                    kind: DifferenceKind::Content,
+                    attributes: Vec::new(),
                     ranges,
                 },
             );
@@ -243,36 +275,37 @@ impl Verify<'_> {
         Ok(())
     }
 
-    fn there(&mut self, direct: bool, pieces: &[Piece]) -> Result<Digests, VerifyError> {
-        let number = self.ask(Question::Blocks {
+    fn remote_digests(&mut self, direct: bool, chunks: &[Chunk]) -> Result<Digests, VerifyError> {
+        let number = self.send_query(QueryRequest::Blocks {
             direct,
             block: COMPARE_FINE as u32,
-            pieces: pieces.to_vec(),
+            ranges: chunks.to_vec(),
         })?;
-        match self.answer(number)? {
-            Said::Blocks(said) if said.len() == pieces.len() => Ok(said),
-            _ => Err(nonsense()),
+        match self.wait_for_response(number)? {
+            QueryResult::Blocks(digests) if digests.len() == chunks.len() => Ok(digests),
+            _ => Err(invalid_response()),
         }
     }
 }
 
-/// Offsets of the blocks within this node's file that differ there, given what either node says of a piece.
-fn unequal(
+/// Returns the offsets of the blocks of the local file that differ on the secondary, given each
+/// node's file size and digests for a chunk.
+fn differing_blocks(
     offset: u64,
-    (mine, here): (u64, &[Digest]),
-    (size, there): (u64, &[u8]),
+    (local_size, local_digests): (u64, &[Digest]),
+    (size, remote): (u64, &[u8]),
     block: usize,
 ) -> Vec<u64> {
-    let mut theirs = digest::unpack(there).into_iter();
+    let mut theirs = digest::unpack(remote).into_iter();
     let mut differing = Vec::new();
-    for (number, here) in here.iter().enumerate() {
-        let at = offset + (number * block) as u64;
-        let length = (mine - at).min(block as u64) as usize;
-        let equal = theirs
-            .next()
-            .is_some_and(|there| size != digest::UNKNOWN && same(here, &there, length));
+    for (number, local_digests) in local_digests.iter().enumerate() {
+        let position = offset + (number * block) as u64;
+        let length = (local_size - position).min(block as u64) as usize;
+        let equal = theirs.next().is_some_and(|remote| {
+            size != digest::UNKNOWN_SIZE && blocks_match(local_digests, &remote, length)
+        });
         if !equal {
-            differing.push(at);
+            differing.push(position);
         }
     }
     differing

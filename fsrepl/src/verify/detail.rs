@@ -1,10 +1,11 @@
-//! What an object is on this node, but for its content: asked of the secondary, and computed here, by the same code.
+//! Collects everything about an object except its content. The primary and the secondary run the
+//! same code.
 
-use crate::apply::{Exclude, HIDDEN, read_directory, xattr_names};
+use crate::apply::{Exclude, META_DIR, read_directory, xattr_names};
 use crate::id::ObjectId;
-use crate::limits::{RESYNC_ROUND, VERIFY_ANSWER, VERIFY_NAMES};
+use crate::limits::{RESYNC_ROUND, VERIFY_NAMES, VERIFY_RESPONSE_BYTES};
 use crate::objects::{Kind, Objects, OpenObject, credentials, flags, mtime};
-use crate::op::{Bytes, Detail, Entries};
+use crate::op::{Bytes, Entries, ObjectDetails};
 use crate::resync::digest;
 use crate::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd};
@@ -14,9 +15,9 @@ use std::ffi::{CStr, CString};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-/// The beginning of the digest of a value.
-fn short(value: &[u8]) -> [u8; 16] {
-    digest::of(value)
+/// Returns the truncated digest of a value.
+fn short_digest(value: &[u8]) -> [u8; 16] {
+    digest::block_digest(value)
 }
 
 /// A summary of the entries of a directory.
@@ -27,43 +28,47 @@ pub struct Listing {
     pub has_unknown: bool,
 }
 
-/// The details of one object, and how many names they cover. The caller holds the object's lock where that has to be
-/// one moment. Names that `exclude` matches are left out.
-pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail, Listing)> {
+/// Returns the details of an object and a summary of its entries. Names that match `exclude` are
+/// omitted. The caller holds the object's lock if it needs a consistent view.
+pub fn object_details(
+    objects: &Objects,
+    id: ObjectId,
+    exclude: &Exclude,
+) -> Sys<(ObjectDetails, Listing)> {
     credentials::as_root();
-    let live = objects.for_reading(id)?;
-    let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
+    let object = objects.open_for_reading(id)?;
+    let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
     if stat.st_nlink == 0 {
         return Err(Errno::STALE);
     }
     objects.times.overlay(id, &mut stat);
-    let kind = Kind::of(stat.st_mode);
+    let kind = Kind::from_mode(stat.st_mode);
     let mut xattrs = Vec::new();
-    for name in xattr_names(live.as_fd())? {
+    for name in xattr_names(object.as_fd())? {
         xattrs.push((
             Bytes::from(name.to_bytes().to_vec()),
-            value_of(live.as_fd(), &name)?,
+            xattr_digest(object.as_fd(), &name)?,
         ));
     }
     xattrs.sort_unstable();
     let target = match kind {
         Kind::Symlink => Some(Bytes::from(
-            rustix::fs::readlinkat(&*live, c"", Vec::new())?.into_bytes(),
+            rustix::fs::readlinkat(&*object, c"", Vec::new())?.into_bytes(),
         )),
         _ => None,
     };
     let (names, listing) = match kind {
         Kind::Directory => {
-            let entries = sorted(objects, &live, exclude)?;
+            let entries = sorted_entries(objects, &object, exclude)?;
             let listing = Listing {
                 count: entries.len(),
                 has_unknown: entries.iter().any(|(_, id)| id.0 == 0),
             };
-            (Some(digest_of(&entries)), listing)
+            (Some(entries_digest(&entries)), listing)
         }
         _ => (None, Listing::default()),
     };
-    let detail = Detail {
+    let detail = ObjectDetails {
         mode: stat.st_mode,
         uid: stat.st_uid,
         gid: stat.st_gid,
@@ -77,7 +82,7 @@ pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail
         target,
         xattrs,
         flags: if matches!(kind, Kind::File | Kind::Directory) {
-            flags::get(&live)
+            flags::get(&object)
         } else {
             None
         },
@@ -86,56 +91,61 @@ pub fn detail(objects: &Objects, id: ObjectId, exclude: &Exclude) -> Sys<(Detail
     Ok((detail, listing))
 }
 
-fn value_of(fd: BorrowedFd<'_>, name: &CStr) -> Sys<[u8; 16]> {
+fn xattr_digest(fd: BorrowedFd<'_>, name: &CStr) -> Sys<[u8; 16]> {
     loop {
         let size = sys::get_xattr(fd, name, &mut [])?;
         let mut value = vec![0; size];
         match sys::get_xattr(fd, name, &mut value) {
-            Ok(got) => return Ok(short(&value[..got])),
-            // It grew meanwhile.
+            Ok(got) => return Ok(short_digest(&value[..got])),
+            // The value grew between the two calls.
             Err(Errno::RANGE) => {}
-            Err(why) => return Err(why),
+            Err(err) => return Err(err),
         }
     }
 }
 
-/// The names in a directory with what they are, sorted. An object that is in no table has the id 0.
-pub fn sorted(
+/// Returns the entries of a directory with their object IDs, sorted by name. An object that is not
+/// in the table has ID 0.
+pub fn sorted_entries(
     objects: &Objects,
     dir: &Arc<OpenObject>,
     exclude: &Exclude,
 ) -> Sys<Vec<(Bytes, ObjectId)>> {
     let mut names = Vec::new();
     for entry in read_directory(dir)? {
-        if dir.id == ObjectId::ROOT && entry.name == HIDDEN
+        if dir.id == ObjectId::ROOT && entry.name == META_DIR
             || exclude.matches(dir.as_fd(), &entry.name)
         {
             continue;
         }
         let path = CString::new(entry.name.as_bytes()).map_err(|_| Errno::INVAL)?;
-        let id = owner(objects, dir.as_fd(), &path, entry.inode);
+        let id = entry_id(objects, dir.as_fd(), &path, entry.inode);
         names.push((Bytes::from(entry.name.as_bytes().to_vec()), id));
     }
     names.sort_unstable();
     Ok(names)
 }
 
-/// Inode numbers are used again, handles are not.
-fn owner(objects: &Objects, dir: BorrowedFd<'_>, name: &CStr, inode: u64) -> ObjectId {
-    let is_it = |id: &ObjectId| {
+/// Returns the object ID of an entry, or 0 if it has none. The file handle is compared too, because
+/// inode numbers are reused.
+fn entry_id(objects: &Objects, dir: BorrowedFd<'_>, name: &CStr, inode: u64) -> ObjectId {
+    let has_same_handle = |id: &ObjectId| {
         let handle = sys::name_to_handle(dir, name);
         handle.is_ok_and(|handle| {
-            objects.table.look(*id, |entry| entry.handle == handle) == Some(true)
+            objects
+                .table
+                .with_entry(*id, |entry| entry.handle == handle)
+                == Some(true)
         })
     };
     objects
         .table
         .by_inode(inode)
-        .filter(is_it)
+        .filter(has_same_handle)
         .unwrap_or(ObjectId(0))
 }
 
-fn digest_of(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
+fn entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
     let mut hash = blake3::Hasher::new();
     for (name, id) in entries {
         hash.update(&(name.len() as u64).to_le_bytes())
@@ -147,44 +157,46 @@ fn digest_of(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
     short
 }
 
-/// The secondary's answer to `Details`: as many as fit, one at least.
-pub fn details(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<Detail>> {
-    let (mut answers, mut bytes, mut names) = (Vec::new(), 0, 0);
+/// Builds the secondary's response to `Details`. It covers as many objects as fit, and at least
+/// one.
+pub fn details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<ObjectDetails>> {
+    let (mut results, mut bytes, mut names) = (Vec::new(), 0, 0);
     for id in ids.iter().take(RESYNC_ROUND) {
-        // A decided time is being written: then it is neither in memory nor on disk.
-        let held = objects.locks.one(*id);
-        let found = detail(objects, *id, &Exclude::default()).ok();
-        drop(held);
-        bytes += found.as_ref().map_or(1, |(detail, _)| size_of(detail));
+        // Take the lock, because a lazy modification time that is being written is briefly neither
+        // in memory nor on disk.
+        let guard = objects.locks.lock_one(*id);
+        let found = object_details(objects, *id, &Exclude::default()).ok();
+        drop(guard);
+        bytes += found.as_ref().map_or(1, |(detail, _)| encoded_size(detail));
         names += found.as_ref().map_or(0, |(_, listing)| listing.count);
-        answers.push(found.map(|(detail, _)| detail));
-        if bytes >= VERIFY_ANSWER || names >= VERIFY_NAMES {
+        results.push(found.map(|(detail, _)| detail));
+        if bytes >= VERIFY_RESPONSE_BYTES || names >= VERIFY_NAMES {
             break;
         }
     }
-    answers
+    results
 }
 
-fn size_of(detail: &Detail) -> usize {
+fn encoded_size(detail: &ObjectDetails) -> usize {
     let xattrs: usize = detail.xattrs.iter().map(|(name, _)| name.len() + 24).sum();
     128 + xattrs + detail.target.as_ref().map_or(0, |target| target.len())
 }
 
-/// The secondary's answer to `Entries`.
-pub fn entries(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries> {
+/// Builds the secondary's response to `Entries`.
+pub fn entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries> {
     credentials::as_root();
-    let live = objects
-        .for_reading(dir)
+    let object = objects
+        .open_for_reading(dir)
         .ok()
-        .filter(|live| live.kind == Kind::Directory)?;
-    let all = sorted(objects, &live, &Exclude::default()).ok()?;
+        .filter(|object| object.kind == Kind::Directory)?;
+    let all = sorted_entries(objects, &object, &Exclude::default()).ok()?;
     let rest = all
         .into_iter()
         .skip_while(|(name, _)| !after.is_empty() && name[..] <= *after);
     let mut part = Entries::default();
     let mut bytes = 0;
     for (name, id) in rest {
-        if bytes >= VERIFY_ANSWER {
+        if bytes >= VERIFY_RESPONSE_BYTES {
             part.more = true;
             break;
         }
@@ -194,54 +206,55 @@ pub fn entries(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries
     Some(part)
 }
 
-/// The secondary's answer to `Data`.
-pub fn data(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
+/// Builds the secondary's response to `Data`.
+pub fn data_response(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
     credentials::as_root();
-    let live = objects
-        .for_reading(id)
+    let object = objects
+        .open_for_reading(id)
         .ok()
-        .filter(|live| live.kind == Kind::File)?;
-    sys::next_data(&*live, from).ok().flatten()
+        .filter(|object| object.kind == Kind::File)?;
+    sys::next_data(&*object, from).ok().flatten()
 }
 
-/// Names of what two details of one object differ in; names in a directory are not among them.
-pub fn differing(here: &Detail, there: &Detail) -> Vec<String> {
-    let mut what = Vec::new();
-    let mut note = |differs: bool, word: &str| {
+/// Returns the names of the attributes in which two details of one object differ. Directory entries
+/// are not compared.
+pub fn differing_attributes(local: &ObjectDetails, remote: &ObjectDetails) -> Vec<String> {
+    let mut attributes = Vec::new();
+    let mut note = |differs: bool, label: &str| {
         if differs {
-            what.push(word.to_owned());
+            attributes.push(label.to_owned());
         }
     };
     note(
-        here.mode & libc::S_IFMT != there.mode & libc::S_IFMT,
+        local.mode & libc::S_IFMT != remote.mode & libc::S_IFMT,
         "type",
     );
-    note(here.mode & 0o7777 != there.mode & 0o7777, "mode");
-    note((here.uid, here.gid) != (there.uid, there.gid), "owner");
-    note(here.size != there.size, "size");
-    note(here.mtime != there.mtime, "mtime");
-    note(here.rdev != there.rdev, "device");
-    note(here.target != there.target, "target");
-    // A file system without inode flags is no difference.
+    note(local.mode & 0o7777 != remote.mode & 0o7777, "mode");
+    note((local.uid, local.gid) != (remote.uid, remote.gid), "owner");
+    note(local.size != remote.size, "size");
+    note(local.mtime != remote.mtime, "mtime");
+    note(local.rdev != remote.rdev, "device");
+    note(local.target != remote.target, "target");
+    // A file system without inode flags does not count as a difference.
     note(
-        here.flags.is_some() && there.flags.is_some() && here.flags != there.flags,
+        local.flags.is_some() && remote.flags.is_some() && local.flags != remote.flags,
         "flags",
     );
-    let both = here.xattrs.iter().chain(&there.xattrs);
+    let both = local.xattrs.iter().chain(&remote.xattrs);
     let mut names: Vec<_> = both.map(|(name, _)| name).collect();
     names.sort_unstable();
     names.dedup();
     for name in names {
-        let value = |detail: &Detail| {
+        let value = |detail: &ObjectDetails| {
             detail
                 .xattrs
                 .iter()
                 .find(|(other, _)| other == name)
                 .map(|(_, value)| *value)
         };
-        if value(here) != value(there) {
-            what.push(format!("xattr {}", String::from_utf8_lossy(name)));
+        if value(local) != value(remote) {
+            attributes.push(format!("xattr {}", String::from_utf8_lossy(name)));
         }
     }
-    what
+    attributes
 }

@@ -1,31 +1,35 @@
-//! Comparing both copies while the application writes: names, attributes, extended attributes, and content by digests
-//! of blocks. Nothing is changed here.
+//! Online verification: compares both replicas while the application writes. It covers names,
+//! attributes, extended attributes and content (by block digests), and modifies nothing.
 //!
-//! First everything is compared without holding anybody up. What seems to differ may only be on its way. So it is
-//! looked at again under the object's lock, and the secondary answers after it has applied everything sent until
-//! then: at that point of the stream both copies of this object must be equal, and only what differs there is reported.
+//! The first pass takes no locks, so an apparent difference may be a change that is still in
+//! flight. Each suspect object is therefore rechecked under its lock, and the secondary responds
+//! only after it has applied everything sent so far. At that point of the stream both copies of the
+//! object must be equal, and only the differences that remain are reported.
 //!
-//! Objects are walked by their ids, not by their names: each that was there when the walk began is met once,
-//! whatever is renamed meanwhile; what is born later was mirrored from its first byte.
+//! Objects are enumerated by ID, not by name, so each object that existed at the start is visited
+//! exactly once despite concurrent renames. Objects created later have been replicated from their
+//! first byte.
 
 mod content;
 mod detail;
-mod found;
+mod differences;
 #[cfg(test)]
 mod tests;
 
-pub use detail::{data, details, entries};
-pub(crate) use found::of as place_of;
-pub use found::{Difference, Differences, How, Side};
+pub use detail::{data_response, details_response, entries_response};
+pub(crate) use differences::object_path as place_of;
+pub use differences::{Difference, DifferenceKind, Differences, Side};
 
-use crate::apply::Volume;
+use crate::apply::ReplicatedDir;
 use crate::id::{IdSet, ObjectId};
 use crate::limits::{OBJECTS_RANGE, RESYNC_ROUND};
 use crate::objects::Kind;
-use crate::op::{Bytes, Detail, PreserveError, Preserved, Query, Question, Said, Selection};
+use crate::op::{
+    Bytes, ObjectDetails, PreserveError, Preserved, Query, QueryRequest, QueryResult, Selection,
+};
 use crate::resync::{BulkChannel, ResyncStream};
 use crate::sys::Sys;
-use detail::{detail, sorted};
+use detail::{object_details, sorted_entries};
 use rustix::fd::AsFd;
 use rustix::io::Errno;
 use std::cmp::Ordering;
@@ -36,25 +40,25 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-/// How a verify is done.
+/// The options of a verification.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Manner {
-    /// Content is read from the disks, not from the page caches.
+pub struct VerifyOptions {
+    /// Read content with `O_DIRECT`, bypassing the page cache on both nodes.
     pub direct: bool,
-    /// Most bytes of content that each node reads in a second; 0 for no limit.
+    /// The maximum rate at which each node reads content, in bytes per second. 0 means unlimited.
     pub max_rate: u64,
 }
 
-/// How far it is.
+/// The progress of a verification.
 #[derive(Debug)]
 pub struct VerifyProgress {
-    /// Objects there are (about), and looked at.
+    /// The approximate total number of objects, and the number compared so far.
     pub objects: (AtomicU64, AtomicU64),
-    /// Bytes of content compared.
+    /// The number of content bytes compared.
     pub bytes: AtomicU64,
-    /// Differences found.
+    /// The number of differences found.
     pub differences: AtomicU64,
-    /// What seemed to differ and was looked at again under its lock.
+    /// The number of suspected differences that were rechecked under the object's lock.
     pub rechecked: AtomicU64,
     began: Instant,
 }
@@ -73,145 +77,150 @@ impl Default for VerifyProgress {
 }
 
 impl VerifyProgress {
-    /// Seconds since the beginning.
+    /// Returns the elapsed time in seconds.
     pub fn seconds(&self) -> f64 {
         self.began.elapsed().as_secs_f64().max(0.001)
     }
 
-    /// Bytes of content compared a second.
+    /// Returns the average comparison rate in bytes per second.
     pub fn rate(&self) -> u64 {
         (self.bytes.load(Relaxed) as f64 / self.seconds()) as u64
     }
 
-    /// Seconds that are left if the objects to come are like those that were.
+    /// Estimates the remaining time in seconds from the objects compared so far. Returns `None`
+    /// until the first ones are done.
     pub fn eta(&self) -> Option<f64> {
         let (all, done) = (self.objects.0.load(Relaxed), self.objects.1.load(Relaxed));
         (done > 0).then(|| self.seconds() * all.saturating_sub(done) as f64 / done as f64)
     }
 }
 
-/// Why it ended before its end.
+/// The reason why a verification did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// The secondary.
-    #[error("the secondary does not answer any more: {0}")]
-    Gone(String),
-    /// This node's own file system.
-    #[error("{0} cannot be read here: {1}")]
+    /// The secondary disconnected or sent an invalid response.
+    #[error("failed to query the secondary: {0}")]
+    Peer(String),
+    /// Reading from the local file system failed.
+    #[error("failed to read {0} on this node: {1}")]
     Local(String, Errno),
-    /// Direct reading is not possible.
-    #[error("{0} has no direct reading: do without --direct")]
-    NotDirect(&'static str),
+    /// The file system does not support `O_DIRECT`.
+    #[error("{0} does not support direct I/O: run without --direct")]
+    DirectIoUnsupported(&'static str),
     /// A conflict copy could not be created, so the repair did not start.
     #[error("cannot preserve the {0}'s version: {1}; nothing was overwritten")]
     Preserve(Side, PreserveError),
     /// The other directories of the module did not become ready for the repair in time.
     #[error("timed out waiting for the module's other directories; nothing was overwritten")]
     NotReleased,
-    /// It was told to.
-    #[error("it was stopped")]
+    /// The verification was stopped on request.
+    #[error("stopped on request")]
     Stopped,
 }
 
-/// Numbers of questions, over all walks of this process: one may be stopped while its answers are on their way. Higher
-/// ones than any resync asks on the same connection.
-static ASKED: AtomicU64 = AtomicU64::new(1 << 40);
+/// The next query number. It is shared by all verifications in this process, because one may be
+/// stopped with responses still in flight. It starts above any number that a resync uses on the
+/// same connection.
+static NEXT_QUERY_NUMBER: AtomicU64 = AtomicU64::new(1 << 40);
 
-/// Objects that were asked about and not compared yet.
+/// A batch of objects that has been queried but not compared yet.
 struct PendingDetails {
     count: u64,
-    left: Vec<ObjectId>,
-    /// The question about the details of these.
+    remaining: Vec<ObjectId>,
+    /// The number of the outstanding `Details` query for these objects.
     number: Option<u64>,
-    content: content::Content,
+    content: content::ContentComparison,
 }
 
-/// One walk over both copies.
-pub struct Verify<'a> {
-    volume: &'a Volume,
+/// One comparison of both replicas.
+pub struct Verifier<'a> {
+    replicated_dir: &'a ReplicatedDir,
     stream: &'a dyn ResyncStream,
-    ask: &'a mut dyn BulkChannel,
-    manner: Manner,
+    channel: &'a mut dyn BulkChannel,
+    options: VerifyOptions,
     progress: &'a VerifyProgress,
     stop: &'a AtomicBool,
     found: Differences,
-    /// Objects that the secondary does not have,
+    /// Objects that the secondary does not have.
     absent: IdSet,
-    /// and objects of which a name was told as missing.
-    named: IdSet,
-    /// Numbers of this walk's questions.
+    /// Objects for which a missing or replaced name has been reported.
+    reported_by_name: IdSet,
+    /// The first and last query number of this verification.
     first: u64,
     last: u64,
-    answers: BTreeMap<u64, Said>,
+    responses: BTreeMap<u64, QueryResult>,
 }
 
-impl<'a> Verify<'a> {
-    /// Prepares a walk. Nobody else asks over `ask` meanwhile.
+impl<'a> Verifier<'a> {
+    /// Prepares a verification, which needs exclusive use of `channel`.
     pub fn new(
-        volume: &'a Volume,
+        replicated_dir: &'a ReplicatedDir,
         stream: &'a impl ResyncStream,
-        ask: &'a mut dyn BulkChannel,
-        manner: Manner,
+        channel: &'a mut dyn BulkChannel,
+        options: VerifyOptions,
         progress: &'a VerifyProgress,
         stop: &'a AtomicBool,
-    ) -> Verify<'a> {
-        let first = ASKED.load(Relaxed);
-        let (absent, named) = (IdSet::default(), IdSet::default());
-        let (found, answers) = (Differences::default(), BTreeMap::new());
-        Verify {
-            volume,
+    ) -> Verifier<'a> {
+        let first = NEXT_QUERY_NUMBER.load(Relaxed);
+        let (absent, reported_by_name) = (IdSet::default(), IdSet::default());
+        let (found, responses) = (Differences::default(), BTreeMap::new());
+        Verifier {
+            replicated_dir,
             stream,
-            ask,
-            manner,
+            channel,
+            options,
             progress,
             stop,
             found,
             absent,
-            named,
+            reported_by_name,
             first,
             last: first,
-            answers,
+            responses,
         }
     }
 
-    /// Compares everything.
+    /// Compares all objects.
     pub fn run(mut self) -> Result<Differences, VerifyError> {
-        let table = &self.volume.objects.table;
-        let end = table.birth_floor();
+        let table = &self.replicated_dir.objects.table;
+        let end = table.next_id();
         self.progress.objects.0.store(table.len() as u64, Relaxed);
-        let mut ahead = None;
-        let mut at = ObjectId::ROOT;
-        while at < end {
-            let last = ObjectId((at.0 + OBJECTS_RANGE - 1).min(end.0 - 1));
-            let known = table.known_in(at, last);
-            for part in known.chunks(RESYNC_ROUND) {
-                self.step(&mut ahead, part)?;
+        let mut pending = None;
+        let mut next_id = ObjectId::ROOT;
+        while next_id < end {
+            let last = ObjectId((next_id.0 + OBJECTS_RANGE - 1).min(end.0 - 1));
+            let existing = table.objects_in_range(next_id, last);
+            for batch in existing.chunks(RESYNC_ROUND) {
+                self.advance_pipeline(&mut pending, batch)?;
             }
-            at = ObjectId(last.0 + 1);
-            if known.is_empty() {
-                at = table.first_from(at).unwrap_or(end);
+            next_id = ObjectId(last.0 + 1);
+            if existing.is_empty() {
+                next_id = table.first_id_from(next_id).unwrap_or(end);
             }
         }
-        self.finish(ahead)?;
+        self.finish_batch(pending)?;
         self.report_absent();
         Ok(self.found)
     }
 
-    /// Compares only these objects.
-    pub fn only(mut self, ids: &[ObjectId]) -> Result<Differences, VerifyError> {
+    /// Compares only the given objects.
+    pub fn run_for_objects(mut self, ids: &[ObjectId]) -> Result<Differences, VerifyError> {
         self.progress.objects.0.store(ids.len() as u64, Relaxed);
         let kind = |id: &ObjectId| {
             Some((
                 *id,
-                self.volume.objects.table.look(*id, |entry| entry.kind)?,
+                self.replicated_dir
+                    .objects
+                    .table
+                    .with_entry(*id, |entry| entry.kind)?,
             ))
         };
-        let known: Vec<_> = ids.iter().filter_map(kind).collect();
-        let mut ahead = None;
-        for part in known.chunks(RESYNC_ROUND) {
-            self.step(&mut ahead, part)?;
+        let existing: Vec<_> = ids.iter().filter_map(kind).collect();
+        let mut pending = None;
+        for batch in existing.chunks(RESYNC_ROUND) {
+            self.advance_pipeline(&mut pending, batch)?;
         }
-        self.finish(ahead)?;
+        self.finish_batch(pending)?;
         self.report_absent();
         Ok(self.found)
     }
@@ -221,38 +230,38 @@ impl<'a> Verify<'a> {
         mut self,
         selection: &Selection,
     ) -> Result<Option<Preserved>, VerifyError> {
-        let number = self.ask(Question::Preserve(selection.clone()))?;
-        let Said::Preserved(copy) = self.answer(number)? else {
-            return Err(nonsense());
+        let number = self.send_query(QueryRequest::Preserve(selection.clone()))?;
+        let QueryResult::Preserved(copy) = self.wait_for_response(number)? else {
+            return Err(invalid_response());
         };
         copy.map_err(|err| VerifyError::Preserve(Side::Secondary, err))
     }
 
-    /// Asks about `part` before it looks at the one before: both nodes are never without work.
-    fn step(
+    /// Queries `batch` before comparing the previous batch, so that both nodes stay busy.
+    fn advance_pipeline(
         &mut self,
-        ahead: &mut Option<PendingDetails>,
-        part: &[(ObjectId, Kind)],
+        pending: &mut Option<PendingDetails>,
+        batch: &[(ObjectId, Kind)],
     ) -> Result<(), VerifyError> {
-        let asked = self.begin(part)?;
-        let before = ahead.replace(asked);
-        self.finish(before)
+        let queried = self.start_batch(batch)?;
+        let before = pending.replace(queried);
+        self.finish_batch(before)
     }
 
-    fn begin(&mut self, part: &[(ObjectId, Kind)]) -> Result<PendingDetails, VerifyError> {
+    fn start_batch(&mut self, batch: &[(ObjectId, Kind)]) -> Result<PendingDetails, VerifyError> {
         crate::objects::credentials::as_root();
-        self.go_on()?;
-        let objects = &self.volume.objects;
-        let mirrored: Vec<_> = part
+        self.check_stopped()?;
+        let objects = &self.replicated_dir.objects;
+        let mirrored: Vec<_> = batch
             .iter()
             .filter(|(id, _)| !objects.table.is_local(*id) && !objects.is_orphan(*id))
             .copied()
             .collect();
-        let left: Vec<ObjectId> = mirrored.iter().map(|(id, _)| *id).collect();
-        let number = if left.is_empty() {
+        let remaining: Vec<ObjectId> = mirrored.iter().map(|(id, _)| *id).collect();
+        let number = if remaining.is_empty() {
             None
         } else {
-            Some(self.ask(Question::Details(left.clone()))?)
+            Some(self.send_query(QueryRequest::Details(remaining.clone()))?)
         };
         let files = mirrored
             .iter()
@@ -260,108 +269,113 @@ impl<'a> Verify<'a> {
             .map(|(id, _)| *id);
         let content = self.begin_content(files.collect())?;
         Ok(PendingDetails {
-            count: part.len() as u64,
-            left,
+            count: batch.len() as u64,
+            remaining,
             number,
             content,
         })
     }
 
-    fn finish(&mut self, part: Option<PendingDetails>) -> Result<(), VerifyError> {
+    fn finish_batch(&mut self, batch: Option<PendingDetails>) -> Result<(), VerifyError> {
         let Some(PendingDetails {
             count,
-            mut left,
+            mut remaining,
             mut number,
             content,
-        }) = part
+        }) = batch
         else {
             return Ok(());
         };
-        while !left.is_empty() {
-            self.go_on()?;
-            let asked = match number.take() {
-                Some(asked) => asked,
-                None => self.ask(Question::Details(left.clone()))?,
+        while !remaining.is_empty() {
+            self.check_stopped()?;
+            let query_number = match number.take() {
+                Some(query_number) => query_number,
+                None => self.send_query(QueryRequest::Details(remaining.clone()))?,
             };
-            let here: Vec<_> = left.iter().map(|id| self.here(*id)).collect();
-            let Said::Details(there) = self.answer(asked)? else {
-                return Err(nonsense());
+            let local: Vec<_> = remaining.iter().map(|id| self.local_details(*id)).collect();
+            let QueryResult::Details(remote) = self.wait_for_response(query_number)? else {
+                return Err(invalid_response());
             };
-            if there.is_empty() || there.len() > left.len() {
-                return Err(nonsense());
+            if remote.is_empty() || remote.len() > remaining.len() {
+                return Err(invalid_response());
             }
-            for ((id, here), there) in left.iter().zip(here).zip(&there) {
-                // What is gone here needs no comparing: its name is compared with its directory.
-                if here?.is_some_and(|here| there.as_ref() != Some(&here)) {
+            for ((id, local), remote) in remaining.iter().zip(local).zip(&remote) {
+                // An object that no longer exists locally is skipped. Its name is compared with its
+                // directory.
+                if local?.is_some_and(|local| remote.as_ref() != Some(&local)) {
                     self.recheck(*id)?;
                 }
             }
-            left.drain(..there.len());
+            remaining.drain(..remote.len());
         }
-        self.content(content)?;
+        self.compare_content(content)?;
         self.progress.objects.1.fetch_add(count, Relaxed);
         Ok(())
     }
 
-    /// This node's details of an object; none if it is gone.
-    fn here(&self, id: ObjectId) -> Result<Option<Detail>, VerifyError> {
-        let volume = self.volume;
-        match detail(&volume.objects, id, &volume.exclude) {
+    /// Returns the local details of an object, or `None` if it no longer exists.
+    fn local_details(&self, id: ObjectId) -> Result<Option<ObjectDetails>, VerifyError> {
+        let replicated_dir = self.replicated_dir;
+        match object_details(&replicated_dir.objects, id, &replicated_dir.exclude) {
             // Equal digests prove nothing about entries without an ID. Omitting the digest makes
             // the caller compare the entries one by one.
-            Ok((detail, listing)) if listing.has_unknown => Ok(Some(Detail {
+            Ok((detail, listing)) if listing.has_unknown => Ok(Some(ObjectDetails {
                 names: None,
                 ..detail
             })),
             Ok((detail, _)) => Ok(Some(detail)),
-            Err(why) => self.unless_gone(id, Err(why)),
+            Err(err) => self.ignore_if_deleted(id, Err(err)),
         }
     }
 
-    fn unless_gone<T>(&self, id: ObjectId, result: Sys<T>) -> Result<Option<T>, VerifyError> {
+    fn ignore_if_deleted<T>(&self, id: ObjectId, result: Sys<T>) -> Result<Option<T>, VerifyError> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(Errno::STALE | Errno::NOENT) => Ok(None),
-            Err(why) => Err(VerifyError::Local(found::of(self.volume, id), why)),
+            Err(err) => Err(VerifyError::Local(
+                differences::object_path(self.replicated_dir, id),
+                err,
+            )),
         }
     }
 
-    /// The object seemed to differ: under its lock, and after everything sent so far, it must not.
+    /// Rechecks a suspect object under its lock, after everything sent so far has been applied. Any
+    /// remaining difference is real.
     fn recheck(&mut self, id: ObjectId) -> Result<(), VerifyError> {
         self.progress.rechecked.fetch_add(1, Relaxed);
-        let volume = self.volume;
-        let held = volume.objects.locks.one(id);
-        if volume.objects.is_orphan(id) || volume.objects.table.is_local(id) {
+        let replicated_dir = self.replicated_dir;
+        let guard = replicated_dir.objects.locks.lock_one(id);
+        if replicated_dir.objects.is_orphan(id) || replicated_dir.objects.table.is_local(id) {
             return Ok(());
         }
-        let Some(here) = self.here(id)? else {
+        let Some(local) = self.local_details(id)? else {
             return Ok(());
         };
-        let number = self.ask(Question::Details(vec![id]))?;
-        let Said::Details(there) = self.answer(number)? else {
-            return Err(nonsense());
+        let number = self.send_query(QueryRequest::Details(vec![id]))?;
+        let QueryResult::Details(remote) = self.wait_for_response(number)? else {
+            return Err(invalid_response());
         };
-        let there = there.into_iter().next().ok_or_else(nonsense)?;
+        let remote = remote.into_iter().next().ok_or_else(invalid_response)?;
         if self.is_excluded(id) {
             return Ok(());
         }
-        let Some(there) = there else {
+        let Some(remote) = remote else {
             self.absent.insert(id);
             return Ok(());
         };
-        if here.names != there.names {
-            self.names(id)?;
+        if local.names != remote.names {
+            self.compare_entries(id)?;
         }
-        drop(held);
-        let what = detail::differing(&here, &there);
-        if !what.is_empty() {
-            let path = found::of(volume, id);
-            self.enter(
+        drop(guard);
+        let attributes = detail::differing_attributes(&local, &remote);
+        if !attributes.is_empty() {
+            let path = differences::object_path(replicated_dir, id);
+            self.record_difference(
                 id,
                 Difference {
                     path,
-                    kind: How::Attributes,
-                    what,
+                    kind: DifferenceKind::Attributes,
+                    attributes,
                     ranges: Vec::new(),
                 },
             );
@@ -369,65 +383,72 @@ impl<'a> Verify<'a> {
         Ok(())
     }
 
-    /// What was replicated before it was excluded is in the table still.
+    /// Returns true if the object's path is excluded. Objects that were replicated before their
+    /// exclusion are still in the table.
     fn is_excluded(&self, id: ObjectId) -> bool {
-        !self.volume.exclude.is_empty() && self.volume.exclude.covers(&found::of(self.volume, id))
+        !self.replicated_dir.exclude.is_empty()
+            && self
+                .replicated_dir
+                .exclude
+                .covers(&differences::object_path(self.replicated_dir, id))
     }
 
-    /// A missing object is told by its names; one whose names are all there is not in the secondary's table.
+    /// Reports objects that are absent from the secondary's table although all their names exist
+    /// there. Other missing objects have already been reported by name.
     fn report_absent(&mut self) {
         for id in std::mem::take(&mut self.absent).sorted() {
-            if self.named.contains(id)
-                || self.volume.objects.is_orphan(id)
-                || self.volume.objects.stat(id).is_err()
+            if self.reported_by_name.contains(id)
+                || self.replicated_dir.objects.is_orphan(id)
+                || self.replicated_dir.objects.stat(id).is_err()
             {
                 continue;
             }
-            self.found.suspect(id);
+            self.found.mark_for_resend(id);
             self.found.select_object(id);
-            let path = found::of(self.volume, id);
-            self.enter(id, Difference::new(&path, How::Missing));
+            let path = differences::object_path(self.replicated_dir, id);
+            self.record_difference(id, Difference::new(&path, DifferenceKind::Missing));
         }
     }
 
-    fn enter(&mut self, id: ObjectId, difference: Difference) {
-        self.found.enter(id, difference);
+    fn record_difference(&mut self, id: ObjectId, difference: Difference) {
+        self.found.record(id, difference);
         self.progress.differences.store(self.found.count, Relaxed);
     }
 
-    /// Asks; the secondary looks at it when it has applied all that was sent until now.
-    fn ask(&mut self, question: Question) -> Result<u64, VerifyError> {
-        if !self.stream.push_out() {
-            return Err(VerifyError::Gone("the connection ended".into()));
+    /// Sends a query and returns its number. The secondary evaluates it after applying everything
+    /// sent so far.
+    fn send_query(&mut self, request: QueryRequest) -> Result<u64, VerifyError> {
+        if !self.stream.flush_pending() {
+            return Err(VerifyError::Peer("the connection is closed".into()));
         }
-        self.last = ASKED.fetch_add(1, Relaxed);
+        self.last = NEXT_QUERY_NUMBER.fetch_add(1, Relaxed);
         let query = Query {
             number: self.last,
-            question,
+            request,
         };
-        self.ask
-            .send(&query, self.stream.given())
-            .map_err(VerifyError::Gone)?;
+        self.channel
+            .send(&query, self.stream.last_seq())
+            .map_err(VerifyError::Peer)?;
         Ok(self.last)
     }
 
-    fn answer(&mut self, number: u64) -> Result<Said, VerifyError> {
+    fn wait_for_response(&mut self, number: u64) -> Result<QueryResult, VerifyError> {
         loop {
-            if let Some(said) = self.answers.remove(&number) {
-                return Ok(said);
+            if let Some(result) = self.responses.remove(&number) {
+                return Ok(result);
             }
-            let answer = self.ask.receive().map_err(VerifyError::Gone)?;
-            if answer.number > self.last {
-                return Err(nonsense());
+            let response = self.channel.receive().map_err(VerifyError::Peer)?;
+            if response.number > self.last {
+                return Err(invalid_response());
             }
-            // What an earlier walk that was stopped asked, nobody waits for.
-            if answer.number >= self.first {
-                self.answers.insert(answer.number, answer.said);
+            // Discard responses to an earlier verification that was stopped.
+            if response.number >= self.first {
+                self.responses.insert(response.number, response.result);
             }
         }
     }
 
-    fn go_on(&self) -> Result<(), VerifyError> {
+    fn check_stopped(&self) -> Result<(), VerifyError> {
         if self.stop.load(Relaxed) {
             Err(VerifyError::Stopped)
         } else {
@@ -435,45 +456,51 @@ impl<'a> Verify<'a> {
         }
     }
 
-    /// So many bytes were read: waits until that is no more than was allowed. Not while holding a lock.
-    fn pace(&self, bytes: u64) -> Result<(), VerifyError> {
+    /// Accounts for `bytes` read and sleeps as needed to respect the rate limit. Must not be called
+    /// with a lock held.
+    fn throttle(&self, bytes: u64) -> Result<(), VerifyError> {
         let read = self.progress.bytes.fetch_add(bytes, Relaxed) + bytes;
         loop {
-            self.go_on()?;
-            if self.manner.max_rate == 0 {
+            self.check_stopped()?;
+            if self.options.max_rate == 0 {
                 return Ok(());
             }
-            let due = Duration::from_secs_f64(read as f64 / self.manner.max_rate as f64);
-            let Some(ahead) = due
+            let due = Duration::from_secs_f64(read as f64 / self.options.max_rate as f64);
+            let Some(delay) = due
                 .checked_sub(self.progress.began.elapsed())
-                .filter(|ahead| *ahead > Duration::from_millis(10))
+                .filter(|delay| *delay > Duration::from_millis(10))
             else {
                 return Ok(());
             };
-            std::thread::sleep(ahead.min(Duration::from_millis(100)));
+            std::thread::sleep(delay.min(Duration::from_millis(100)));
         }
     }
 }
 
-fn nonsense() -> VerifyError {
-    VerifyError::Gone("the answer is not to this question".into())
+fn invalid_response() -> VerifyError {
+    VerifyError::Peer("the response does not match the query".into())
 }
 
-// The names in one directory, compared one by one.
+// Entry-by-entry comparison of one directory.
 
-impl Verify<'_> {
-    /// Reports what names differ in a directory. The caller holds its lock.
-    fn names(&mut self, dir: ObjectId) -> Result<(), VerifyError> {
-        let volume = self.volume;
-        let Some(live) = self.unless_gone(dir, volume.objects.for_reading(dir))? else {
-            return Ok(());
-        };
-        let Some(here) = self.unless_gone(dir, sorted(&volume.objects, &live, &volume.exclude))?
+impl Verifier<'_> {
+    /// Reports the entries that differ in a directory. The caller holds its lock.
+    fn compare_entries(&mut self, dir: ObjectId) -> Result<(), VerifyError> {
+        let replicated_dir = self.replicated_dir;
+        let Some(open_dir) =
+            self.ignore_if_deleted(dir, replicated_dir.objects.open_for_reading(dir))?
         else {
             return Ok(());
         };
-        let there = self.names_there(dir)?;
-        let (mut ours, mut theirs) = (here.iter().peekable(), there.iter().peekable());
+        let Some(local) = self.ignore_if_deleted(
+            dir,
+            sorted_entries(&replicated_dir.objects, &open_dir, &replicated_dir.exclude),
+        )?
+        else {
+            return Ok(());
+        };
+        let remote = self.fetch_remote_entries(dir)?;
+        let (mut ours, mut theirs) = (local.iter().peekable(), remote.iter().peekable());
         loop {
             let order = match (ours.peek(), theirs.peek()) {
                 (None, None) => return Ok(()),
@@ -486,19 +513,19 @@ impl Verify<'_> {
                     let Some((name, id)) = ours.next() else {
                         continue;
                     };
-                    self.found.suspect(*id);
-                    self.named.insert(*id);
-                    self.name(dir, name, How::Missing);
+                    self.found.mark_for_resend(*id);
+                    self.reported_by_name.insert(*id);
+                    self.report_entry(dir, name, DifferenceKind::Missing);
                 }
                 Ordering::Greater => {
                     let Some((name, _)) = theirs.next() else {
                         continue;
                     };
-                    if !volume
+                    if !replicated_dir
                         .exclude
-                        .matches(live.as_fd(), OsStr::from_bytes(name))
+                        .matches(open_dir.as_fd(), OsStr::from_bytes(name))
                     {
-                        self.name(dir, name, How::Extra);
+                        self.report_entry(dir, name, DifferenceKind::Extra);
                     }
                 }
                 Ordering::Equal => {
@@ -508,45 +535,49 @@ impl Verify<'_> {
                     if our.0 == 0 && their.0 == 0 {
                         // Created out of band on both nodes. Content is compared by ID, so these
                         // may be equal, but a resync of the directory would overwrite one of them.
-                        self.found.select_name(dir, name, How::Replaced);
+                        self.found.select_name(dir, name, DifferenceKind::Replaced);
                     } else if our != their {
-                        self.found.suspect(*our);
-                        self.named.insert(*our);
-                        self.name(dir, name, How::Replaced);
+                        self.found.mark_for_resend(*our);
+                        self.reported_by_name.insert(*our);
+                        self.report_entry(dir, name, DifferenceKind::Replaced);
                     }
                 }
             }
         }
     }
 
-    fn name(&mut self, dir: ObjectId, name: &[u8], kind: How) {
+    fn report_entry(&mut self, dir: ObjectId, name: &[u8], kind: DifferenceKind) {
         self.found.select_name(dir, name, kind);
-        let path = found::name_in(self.volume, dir, name);
-        self.enter(dir, Difference::new(&path, kind));
+        let path = differences::entry_path(self.replicated_dir, dir, name);
+        self.record_difference(dir, Difference::new(&path, kind));
     }
 
-    fn names_there(&mut self, dir: ObjectId) -> Result<Vec<(Bytes, ObjectId)>, VerifyError> {
+    fn fetch_remote_entries(
+        &mut self,
+        dir: ObjectId,
+    ) -> Result<Vec<(Bytes, ObjectId)>, VerifyError> {
         let mut all: Vec<(Bytes, ObjectId)> = Vec::new();
         loop {
             let after = all
                 .last()
                 .map_or_else(Bytes::default, |(name, _)| name.clone());
-            let number = self.ask(Question::Entries { dir, after })?;
-            let Said::Entries(part) = self.answer(number)? else {
-                return Err(nonsense());
+            let number = self.send_query(QueryRequest::Entries { dir, after })?;
+            let QueryResult::Entries(batch) = self.wait_for_response(number)? else {
+                return Err(invalid_response());
             };
-            let Some(part) = part else { return Ok(all) };
-            let more = part.more && !part.entries.is_empty();
-            // Sorted and going on, or the peer could keep us asking.
+            let Some(batch) = batch else { return Ok(all) };
+            let more = batch.more && !batch.entries.is_empty();
+            // Require strictly ascending names, or a faulty peer could keep this loop running
+            // forever.
             let ascends = all
                 .last()
                 .into_iter()
-                .chain(&part.entries)
+                .chain(&batch.entries)
                 .is_sorted_by(|(a, _), (b, _)| a < b);
             if !ascends {
-                return Err(nonsense());
+                return Err(invalid_response());
             }
-            all.extend(part.entries);
+            all.extend(batch.entries);
             if !more {
                 return Ok(all);
             }

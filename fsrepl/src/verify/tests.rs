@@ -1,43 +1,48 @@
-//! Each kind of difference is found, and nothing else is.
+//! Tests that verification finds each kind of difference and reports no false positives.
 
-use super::{Differences, How, Manner, Verify, VerifyError, VerifyProgress};
-use crate::apply::Wish;
+use super::{DifferenceKind, Differences, Verifier, VerifyError, VerifyOptions, VerifyProgress};
+use crate::apply::SetAttrRequest;
 use crate::id::Seq;
-use crate::op::{Answer, Query, Question};
-use crate::resync::tests::act::{
-    NOTHING, create, link, make, mkdir, put, remove, set, write, xattr,
-};
+use crate::op::{Query, QueryRequest, QueryResponse};
 use crate::resync::tests::pair::Pair;
+use crate::resync::tests::workload::{
+    NO_CHANGES, create, create_object, link, mkdir, put_file, remove, setattr, write, xattr,
+};
 use crate::resync::{BulkChannel, Plan};
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
-fn verify(pair: &Pair, manner: Manner) -> Result<Differences, VerifyError> {
+fn verify(pair: &Pair, options: VerifyOptions) -> Result<Differences, VerifyError> {
     let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(false));
-    pair.asking(|stream, ask| Verify::new(&pair.here, stream, ask, manner, &progress, &stop).run())
+    pair.with_bulk_channel(|stream, channel| {
+        Verifier::new(&pair.primary, stream, channel, options, &progress, &stop).run()
+    })
 }
 
-/// A mirror with something of everything.
-fn mirror() -> Pair {
+/// Creates an in-sync pair with directories, files, an extended attribute and both kinds of link.
+fn synced_pair() -> Pair {
     let mut pair = Pair::new(1024);
-    let here = &pair.here;
-    mkdir(here, "d").unwrap();
-    mkdir(here, "d/e").unwrap();
-    put(here, "d/small", b"small").unwrap();
-    put(here, "d/large", &vec![7; 3 << 20]).unwrap();
-    put(here, "d/e/attributes", b"x").unwrap();
-    xattr(here, "d/e/attributes", "user.colour", Some(b"red")).unwrap();
-    link(here, "d/small", "d/e/other name").unwrap();
-    make(here, "d/link", libc::S_IFLNK | 0o777, Some("small")).unwrap();
-    pair.session(Plan::everything(), &|| (), None).unwrap();
+    let primary = &pair.primary;
+    mkdir(primary, "d").unwrap();
+    mkdir(primary, "d/e").unwrap();
+    put_file(primary, "d/small", b"small").unwrap();
+    put_file(primary, "d/large", &vec![7; 3 << 20]).unwrap();
+    put_file(primary, "d/e/attributes", b"x").unwrap();
+    xattr(primary, "d/e/attributes", "user.colour", Some(b"red")).unwrap();
+    link(primary, "d/small", "d/e/other name").unwrap();
+    create_object(primary, "d/link", libc::S_IFLNK | 0o777, Some("small")).unwrap();
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
     pair
 }
 
-/// The difference that there is, as its kind, path, attributes and ranges.
-fn only(pair: &Pair, manner: Manner) -> (How, String, Vec<String>, Vec<(u64, u64)>) {
-    let found = verify(pair, manner).unwrap();
+/// Asserts that there is exactly one difference and returns its kind, path, attributes and ranges.
+fn single_difference(
+    pair: &Pair,
+    options: VerifyOptions,
+) -> (DifferenceKind, String, Vec<String>, Vec<(u64, u64)>) {
+    let found = verify(pair, options).unwrap();
     assert_eq!(
         (found.count, found.listed.len()),
         (1, 1),
@@ -48,13 +53,13 @@ fn only(pair: &Pair, manner: Manner) -> (How, String, Vec<String>, Vec<(u64, u64
     (
         difference.kind,
         difference.path,
-        difference.what,
+        difference.attributes,
         difference.ranges,
     )
 }
 
-/// Changes a byte and puts the time back: only the content tells.
-fn corrupt(path: &Path, at: u64) {
+/// Flips one bit and restores the modification time, so that only the content differs.
+fn corrupt(path: &Path, offset: u64) {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -62,38 +67,43 @@ fn corrupt(path: &Path, at: u64) {
         .unwrap();
     let time = file.metadata().unwrap().modified().unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
     file.set_modified(time).unwrap();
 }
 
 #[test]
-fn equal_copies_are_equal() {
-    let pair = mirror();
-    assert_eq!(verify(&pair, Manner::default()).unwrap().count, 0);
-    write(&pair.here, "d/large", 1 << 20, b"mirrored").unwrap();
+fn identical_replicas_have_no_differences() {
+    let pair = synced_pair();
+    assert_eq!(verify(&pair, VerifyOptions::default()).unwrap().count, 0);
+    write(&pair.primary, "d/large", 1 << 20, b"mirrored").unwrap();
     assert_eq!(
-        verify(&pair, Manner::default()).unwrap().count,
+        verify(&pair, VerifyOptions::default()).unwrap().count,
         0,
-        "times that are not written yet are no difference"
+        "lazily written times must not count as a difference"
     );
 }
 
 #[test]
-fn one_byte_is_found_in_its_range() {
-    let pair = mirror();
-    corrupt(&pair.root_there.join("d/large"), (2 << 20) + 5000);
+fn corrupt_byte_is_reported_with_its_range() {
+    let pair = synced_pair();
+    corrupt(&pair.secondary_root.join("d/large"), (2 << 20) + 5000);
     let range = ((2 << 20) + 4096, 4096);
     assert_eq!(
-        only(&pair, Manner::default()),
-        (How::Content, "/d/large".into(), vec![], vec![range])
+        single_difference(&pair, VerifyOptions::default()),
+        (
+            DifferenceKind::Content,
+            "/d/large".into(),
+            vec![],
+            vec![range]
+        )
     );
 }
 
 #[test]
-fn a_byte_behind_the_page_cache_is_found_by_direct_reading() {
-    let pair = mirror();
-    let path = pair.root_there.join("d/large");
+fn direct_io_finds_a_corrupt_byte() {
+    let pair = synced_pair();
+    let path = pair.secondary_root.join("d/large");
     if rustix::fs::open(
         &path,
         rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECT,
@@ -105,21 +115,21 @@ fn a_byte_behind_the_page_cache_is_found_by_direct_reading() {
         assert!(matches!(
             verify(
                 &pair,
-                Manner {
+                VerifyOptions {
                     direct: true,
-                    ..Manner::default()
+                    ..VerifyOptions::default()
                 }
             ),
-            Err(VerifyError::NotDirect(_))
+            Err(VerifyError::DirectIoUnsupported(_))
         ));
         return testbed::skip("the temporary directory does not support O_DIRECT; set TMPDIR");
     }
     assert_eq!(
         verify(
             &pair,
-            Manner {
+            VerifyOptions {
                 direct: true,
-                ..Manner::default()
+                ..VerifyOptions::default()
             }
         )
         .unwrap()
@@ -127,52 +137,74 @@ fn a_byte_behind_the_page_cache_is_found_by_direct_reading() {
         0
     );
     corrupt(&path, 10);
-    let direct = only(
+    let direct = single_difference(
         &pair,
-        Manner {
+        VerifyOptions {
             direct: true,
-            ..Manner::default()
+            ..VerifyOptions::default()
         },
     );
     assert_eq!(
         direct,
-        (How::Content, "/d/large".into(), vec![], vec![(0, 4096)])
+        (
+            DifferenceKind::Content,
+            "/d/large".into(),
+            vec![],
+            vec![(0, 4096)]
+        )
     );
 }
 
 #[test]
-fn names_that_are_missing_extra_and_another_thing() {
-    let pair = mirror();
-    let there = pair.root_there.join("d/e");
-    let keep_time = |change: &dyn Fn()| {
-        let time = fs::metadata(&there).unwrap().modified().unwrap();
+fn missing_extra_and_replaced_names_are_reported() {
+    let pair = synced_pair();
+    let secondary_dir = pair.secondary_root.join("d/e");
+    let preserving_mtime = |change: &dyn Fn()| {
+        let time = fs::metadata(&secondary_dir).unwrap().modified().unwrap();
         change();
-        File::open(&there).unwrap().set_modified(time).unwrap();
+        File::open(&secondary_dir)
+            .unwrap()
+            .set_modified(time)
+            .unwrap();
     };
-    keep_time(&|| fs::write(there.join("stranger"), "").unwrap());
+    preserving_mtime(&|| fs::write(secondary_dir.join("stranger"), "").unwrap());
     assert_eq!(
-        only(&pair, Manner::default()),
-        (How::Extra, "/d/e/stranger".into(), vec![], vec![])
+        single_difference(&pair, VerifyOptions::default()),
+        (
+            DifferenceKind::Extra,
+            "/d/e/stranger".into(),
+            vec![],
+            vec![]
+        )
     );
-    keep_time(&|| fs::remove_file(there.join("stranger")).unwrap());
-    // Another file with the same content and attributes is another file: its other names are not here.
-    keep_time(&|| {
-        fs::copy(there.join("other name"), there.join("copy")).unwrap();
-        fs::rename(there.join("copy"), there.join("other name")).unwrap();
+    preserving_mtime(&|| fs::remove_file(secondary_dir.join("stranger")).unwrap());
+    // A copy with the same content and attributes is still a different file, because it lacks the
+    // other hard links.
+    preserving_mtime(&|| {
+        fs::copy(secondary_dir.join("other name"), secondary_dir.join("copy")).unwrap();
+        fs::rename(secondary_dir.join("copy"), secondary_dir.join("other name")).unwrap();
     });
-    assert_eq!(only(&pair, Manner::default()).0, How::Replaced);
-    keep_time(&|| fs::remove_file(there.join("other name")).unwrap());
     assert_eq!(
-        only(&pair, Manner::default()),
-        (How::Missing, "/d/e/other name".into(), vec![], vec![])
+        single_difference(&pair, VerifyOptions::default()).0,
+        DifferenceKind::Replaced
     );
-    keep_time(&|| fs::remove_file(there.join("attributes")).unwrap());
-    let found = verify(&pair, Manner::default()).unwrap();
+    preserving_mtime(&|| fs::remove_file(secondary_dir.join("other name")).unwrap());
+    assert_eq!(
+        single_difference(&pair, VerifyOptions::default()),
+        (
+            DifferenceKind::Missing,
+            "/d/e/other name".into(),
+            vec![],
+            vec![]
+        )
+    );
+    preserving_mtime(&|| fs::remove_file(secondary_dir.join("attributes")).unwrap());
+    let found = verify(&pair, VerifyOptions::default()).unwrap();
     assert_eq!(
         found
             .listed
             .iter()
-            .filter(|found| found.kind == How::Missing)
+            .filter(|found| found.kind == DifferenceKind::Missing)
             .count(),
         2,
         "{:?}",
@@ -182,19 +214,22 @@ fn names_that_are_missing_extra_and_another_thing() {
 }
 
 #[test]
-fn attributes_are_found_by_name() {
-    let pair = mirror();
-    let path = pair.root_there.join("d/e/attributes");
-    let words = |what: &[&str]| {
+fn differing_attributes_are_reported_by_name() {
+    let pair = synced_pair();
+    let path = pair.secondary_root.join("d/e/attributes");
+    let expected = |attributes: &[&str]| {
         (
-            How::Attributes,
+            DifferenceKind::Attributes,
             "/d/e/attributes".to_owned(),
-            what.iter().map(|word| word.to_string()).collect(),
+            attributes.iter().map(|word| word.to_string()).collect(),
             vec![],
         )
     };
     fs::set_permissions(&path, PermissionsExt::from_mode(0o751)).unwrap();
-    assert_eq!(only(&pair, Manner::default()), words(&["mode"]));
+    assert_eq!(
+        single_difference(&pair, VerifyOptions::default()),
+        expected(&["mode"])
+    );
     rustix::fs::setxattr(
         &path,
         "user.colour",
@@ -204,71 +239,79 @@ fn attributes_are_found_by_name() {
     .unwrap();
     rustix::fs::setxattr(&path, "user.size", b"1", rustix::fs::XattrFlags::empty()).unwrap();
     assert_eq!(
-        only(&pair, Manner::default()),
-        words(&["mode", "xattr user.colour", "xattr user.size"])
+        single_difference(&pair, VerifyOptions::default()),
+        expected(&["mode", "xattr user.colour", "xattr user.size"])
     );
     File::open(&path)
         .unwrap()
         .set_modified(std::time::UNIX_EPOCH)
         .unwrap();
-    set(
-        &pair.here,
+    setattr(
+        &pair.primary,
         "d/e/attributes",
-        Wish {
+        SetAttrRequest {
             mode: Some(0o640),
-            ..NOTHING
+            ..NO_CHANGES
         },
     )
     .unwrap();
-    // The mirrored change has put the mode right, and the time with it.
+    // The replicated change has corrected both the mode and the modification time.
     assert_eq!(
-        only(&pair, Manner::default()),
-        words(&["xattr user.colour", "xattr user.size"])
+        single_difference(&pair, VerifyOptions::default()),
+        expected(&["xattr user.colour", "xattr user.size"])
     );
 }
 
 #[test]
-fn holes_read_as_zeros_and_what_lies_in_them_is_found() {
+fn holes_equal_zeros_and_data_in_holes_is_reported() {
     let mut pair = Pair::new(1024);
-    put(&pair.here, "sparse", b"head").unwrap();
-    write(&pair.here, "sparse", 64 << 20, b"tail").unwrap();
-    put(&pair.here, "zeros", &vec![0; 1 << 20]).unwrap();
-    pair.session(Plan::everything(), &|| (), None).unwrap();
-    let zeros = pair.root_there.join("zeros");
+    put_file(&pair.primary, "sparse", b"head").unwrap();
+    write(&pair.primary, "sparse", 64 << 20, b"tail").unwrap();
+    put_file(&pair.primary, "zeros", &vec![0; 1 << 20]).unwrap();
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    let zeros = pair.secondary_root.join("zeros");
     let file = OpenOptions::new().write(true).open(&zeros).unwrap();
     let time = file.metadata().unwrap().modified().unwrap();
     let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
     rustix::fs::fallocate(&file, flags, 128 << 10, 512 << 10).unwrap();
     file.set_modified(time).unwrap();
-    assert_eq!(verify(&pair, Manner::default()).unwrap().count, 0);
-    let path = pair.root_there.join("sparse");
+    assert_eq!(verify(&pair, VerifyOptions::default()).unwrap().count, 0);
+    let path = pair.secondary_root.join("sparse");
     corrupt(&path, (40 << 20) + 12345);
     let range = ((40 << 20) + 12288, 4096);
     assert_eq!(
-        only(&pair, Manner::default()),
-        (How::Content, "/sparse".into(), vec![], vec![range])
+        single_difference(&pair, VerifyOptions::default()),
+        (
+            DifferenceKind::Content,
+            "/sparse".into(),
+            vec![],
+            vec![range]
+        )
     );
 }
 
 #[test]
-fn a_directory_that_needs_several_answers() {
+fn large_directory_is_compared_across_several_responses() {
     let mut pair = Pair::new(1024);
     let name = |n: u32| format!("{n:05}{}", "x".repeat(100));
     for n in 0..6000 {
-        create(&pair.here, &name(n)).unwrap();
+        create(&pair.primary, &name(n)).unwrap();
     }
-    pair.session(Plan::everything(), &|| (), None).unwrap();
-    let time = fs::metadata(&pair.root_there).unwrap().modified().unwrap();
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    let time = fs::metadata(&pair.secondary_root)
+        .unwrap()
+        .modified()
+        .unwrap();
     fs::rename(
-        pair.root_there.join(name(3000)),
-        pair.root_there.join(name(5999) + "y"),
+        pair.secondary_root.join(name(3000)),
+        pair.secondary_root.join(name(5999) + "y"),
     )
     .unwrap();
-    File::open(&pair.root_there)
+    File::open(&pair.secondary_root)
         .unwrap()
         .set_modified(time)
         .unwrap();
-    let found = verify(&pair, Manner::default()).unwrap();
+    let found = verify(&pair, VerifyOptions::default()).unwrap();
     let kinds: Vec<_> = found
         .listed
         .iter()
@@ -277,18 +320,26 @@ fn a_directory_that_needs_several_answers() {
     assert_eq!(
         kinds,
         [
-            (How::Missing, format!("/{}", name(3000))),
-            (How::Extra, format!("/{}y", name(5999)))
+            (DifferenceKind::Missing, format!("/{}", name(3000))),
+            (DifferenceKind::Extra, format!("/{}y", name(5999)))
         ]
     );
 }
 
 #[test]
-fn it_stops_when_it_is_told_to() {
-    let pair = mirror();
+fn verify_stops_on_request() {
+    let pair = synced_pair();
     let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(true));
-    let outcome = pair.asking(|stream, ask| {
-        Verify::new(&pair.here, stream, ask, Manner::default(), &progress, &stop).run()
+    let outcome = pair.with_bulk_channel(|stream, channel| {
+        Verifier::new(
+            &pair.primary,
+            stream,
+            channel,
+            VerifyOptions::default(),
+            &progress,
+            &stop,
+        )
+        .run()
     });
     assert!(matches!(outcome, Err(VerifyError::Stopped)));
 }
@@ -301,14 +352,14 @@ struct BeforeContent<'a> {
 
 impl BulkChannel for BeforeContent<'_> {
     fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
-        let is_content = matches!(query.question, Question::Blocks { .. });
+        let is_content = matches!(query.request, QueryRequest::Blocks { .. });
         if let Some(action) = self.action.take_if(|_| is_content) {
             action();
         }
         self.channel.send(query, after)
     }
 
-    fn receive(&mut self) -> Result<Answer, String> {
+    fn receive(&mut self) -> Result<QueryResponse, String> {
         self.channel.receive()
     }
 }
@@ -316,23 +367,23 @@ impl BulkChannel for BeforeContent<'_> {
 #[test]
 fn file_that_becomes_excluded_during_verify_is_not_a_difference() {
     let mut pair = Pair::excluding(1024, &["/excluded"]);
-    put(&pair.here, "file", b"content").unwrap();
-    pair.session(Plan::everything(), &|| (), None).unwrap();
+    put_file(&pair.primary, "file", b"content").unwrap();
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
     let exclude_file = || {
-        link(&pair.here, "file", "excluded").unwrap();
-        remove(&pair.here, "file").unwrap();
+        link(&pair.primary, "file", "excluded").unwrap();
+        remove(&pair.primary, "file").unwrap();
     };
     let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(false));
-    let found = pair.asking(|stream, channel| {
+    let found = pair.with_bulk_channel(|stream, channel| {
         let mut channel = BeforeContent {
             channel,
             action: Some(&exclude_file),
         };
-        let found = Verify::new(
-            &pair.here,
+        let found = Verifier::new(
+            &pair.primary,
             stream,
             &mut channel,
-            Manner::default(),
+            VerifyOptions::default(),
             &progress,
             &stop,
         )

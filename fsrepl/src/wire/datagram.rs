@@ -1,8 +1,9 @@
-//! One datagram: a header in the clear, then bytes under authenticated encryption.
+//! Datagrams, which consist of a plaintext header and a payload under authenticated encryption.
 //!
-//! Each start of a sender has a key of its own, derived from the shared key and a random salt, so that its counter of
-//! datagrams can begin at 0 and no nonce is ever used twice. The header is authenticated, and with it for whom the datagram is. Replay
-//! is not recognised here: what is inside has numbers of its own.
+//! Each time a sender starts, it derives a new key from the shared key and a random salt. Its
+//! datagram counter can therefore start at 0 without reusing a nonce. The header, which names the
+//! recipient, is authenticated. Replays are not detected here, because the payloads carry their own
+//! sequence numbers.
 
 use super::frame::expand;
 use super::keys::{Key, KeyRing};
@@ -13,18 +14,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// First bytes; the last one is the version.
+/// The magic bytes. The last one is the version.
 const MAGIC: [u8; 8] = *b"USTYbt\0\x01";
-/// Bytes in front of what is sealed.
+/// The size of the header in bytes.
 pub const HEADER: usize = 52;
-/// Bytes behind it.
+/// The size of the authentication tag that follows the payload, in bytes.
 pub const TAG: usize = 16;
-/// Most bytes of one datagram: below the least MTU that IPv6 and usual tunnels leave, so that none is fragmented.
-pub const MOST: usize = 1452;
-/// Senders' keys that an opener remembers: the last starts of the nodes of a cluster. Only what authenticated is remembered.
-const REMEMBERED: usize = 64;
+/// The maximum size of a datagram in bytes, chosen to avoid fragmentation with IPv6 and common
+/// tunnels.
+pub const MAX_DATAGRAM_BYTES: usize = 1452;
+/// The number of derived sender keys that an opener caches, enough for the recent starts of all
+/// nodes. A key is cached only after a datagram has authenticated with it.
+const KEY_CACHE_SIZE: usize = 64;
 
-/// In the clear.
+/// The plaintext header.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct DatagramHeader {
@@ -39,26 +42,28 @@ struct DatagramHeader {
 
 const _: () = assert!(size_of::<DatagramHeader>() == HEADER);
 
-/// Why a datagram is not sealed or opened.
+/// The reason why a datagram cannot be sealed or opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
-    /// Nothing of ours, or of another version.
+    /// The datagram belongs to another protocol or version.
     #[error("not a datagram of this protocol")]
-    Stranger,
-    /// The sender uses a key that is not in this node's file.
-    #[error("sealed with a key that this node does not have: give all nodes the same key file")]
+    UnknownProtocol,
+    /// The sender uses a key that is not in this node's key file.
+    #[error(
+        "sealed with a key that this node does not have: install the same key file on all nodes"
+    )]
     UnknownKey,
-    /// Altered, or sealed with another secret.
+    /// The datagram was modified or sealed with a different secret.
     #[error("a datagram failed authentication")]
-    Forged,
-    /// Sent to another node.
-    #[error("a datagram for another node")]
+    AuthenticationFailed,
+    /// The datagram is addressed to another node.
+    #[error("the datagram is addressed to another node")]
     Misdirected,
-    /// More than one datagram holds.
+    /// The payload does not fit into one datagram.
     #[error("too long for one datagram: {0} bytes")]
     TooLong(usize),
-    /// The counter is used up, or the system gave no random bytes.
-    #[error("no fresh number for a datagram")]
+    /// The counter is exhausted, or the system provided no random bytes.
+    #[error("no unused nonce is available for a datagram")]
     Exhausted,
 }
 
@@ -76,7 +81,7 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// Seals what one start of one node sends.
+/// Seals the datagrams of one run of one node.
 pub struct DatagramSealer {
     key_id: [u8; 16],
     salt: [u8; 16],
@@ -85,10 +90,10 @@ pub struct DatagramSealer {
 }
 
 impl DatagramSealer {
-    /// Uses the first key of the ring.
+    /// Creates a sealer that uses the first key of the ring.
     ///
     /// # Errors
-    /// `Exhausted`: the machine gives no random numbers.
+    /// `Exhausted` if the system provides no random bytes.
     pub fn new(ring: &KeyRing) -> Result<Self, DatagramError> {
         let mut salt = [0; 16];
         rand::fill(&mut salt).map_err(|_| DatagramError::Exhausted)?;
@@ -101,15 +106,16 @@ impl DatagramSealer {
         })
     }
 
-    /// A sealed datagram of `kind` for the node `to`.
+    /// Returns a sealed datagram of `kind` for node `to`.
     ///
     /// # Errors
-    /// `TooLong` for what does not fit one datagram; `Exhausted` when its numbers are used up, and a new sealer is needed.
+    /// `TooLong` if `plain` does not fit into one datagram. `Exhausted` if the counter is
+    /// exhausted, in which case a new sealer is needed.
     pub fn seal(&self, kind: u8, to: u16, plain: &[u8]) -> Result<Vec<u8>, DatagramError> {
-        if HEADER + plain.len() + TAG > MOST {
+        if HEADER + plain.len() + TAG > MAX_DATAGRAM_BYTES {
             return Err(DatagramError::TooLong(plain.len()));
         }
-        // Half of the numbers are never reached, so that no other thread can have wrapped around meanwhile.
+        // Stop at half of the range, so that concurrent increments cannot wrap the counter around.
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
         if counter > u64::MAX / 2 {
             return Err(DatagramError::Exhausted);
@@ -140,51 +146,55 @@ impl DatagramSealer {
     }
 }
 
-/// Opens what arrives at one node.
+/// Opens the datagrams that arrive at one node.
 pub struct DatagramOpener {
     ring: KeyRing,
-    remembered: VecDeque<([u8; 16], [u8; 16], LessSafeKey)>,
+    key_cache: VecDeque<([u8; 16], [u8; 16], LessSafeKey)>,
 }
 
 impl DatagramOpener {
-    /// Accepts all keys of the ring.
+    /// Creates an opener that accepts all keys of the ring.
     pub fn new(ring: KeyRing) -> Self {
         DatagramOpener {
             ring,
-            remembered: VecDeque::new(),
+            key_cache: VecDeque::new(),
         }
     }
 
-    /// From now on accepts the keys of another ring.
+    /// Replaces the accepted keys with those of `ring`.
     pub fn replace(&mut self, ring: KeyRing) {
-        self.remembered.clear();
+        self.key_cache.clear();
         self.ring = ring;
     }
 
-    /// Kind and content of a datagram that was sent to the node `me`, opened in place.
+    /// Decrypts a datagram addressed to `local_node` in place, and returns its kind and payload.
     ///
     /// # Errors
-    /// It is none of ours (`Stranger`), for another node (`Misdirected`), under a key that is not in the ring (`UnknownKey`), or altered.
+    /// Fails if the datagram belongs to another protocol (`UnknownProtocol`), is addressed to
+    /// another node (`Misdirected`), uses a key that is not in the ring (`UnknownKey`), or fails
+    /// authentication.
     pub fn open<'a>(
         &mut self,
-        me: u16,
+        local_node: u16,
         datagram: &'a mut [u8],
     ) -> Result<(u8, &'a [u8]), DatagramError> {
         let Some((start, sealed)) = datagram.split_at_mut_checked(HEADER) else {
-            return Err(DatagramError::Stranger);
+            return Err(DatagramError::UnknownProtocol);
         };
-        let header = DatagramHeader::read_from_bytes(start).map_err(|_| DatagramError::Stranger)?;
-        if header.magic != MAGIC || sealed.len() < TAG || HEADER + sealed.len() > MOST {
-            return Err(DatagramError::Stranger);
+        let header =
+            DatagramHeader::read_from_bytes(start).map_err(|_| DatagramError::UnknownProtocol)?;
+        if header.magic != MAGIC || sealed.len() < TAG || HEADER + sealed.len() > MAX_DATAGRAM_BYTES
+        {
+            return Err(DatagramError::UnknownProtocol);
         }
-        if header.to.get() != me {
+        if header.to.get() != local_node {
             return Err(DatagramError::Misdirected);
         }
-        let known = self
-            .remembered
+        let cached = self
+            .key_cache
             .iter()
             .find(|(id, salt, _)| *id == header.key_id && *salt == header.salt);
-        let fresh = match known {
+        let derived = match cached {
             Some(_) => None,
             None => Some(sending_key(
                 self.ring
@@ -193,9 +203,9 @@ impl DatagramOpener {
                 &header.salt,
             )),
         };
-        let key = fresh
+        let key = derived
             .as_ref()
-            .or(known.map(|(_, _, key)| key))
+            .or(cached.map(|(_, _, key)| key))
             .ok_or(DatagramError::UnknownKey)?;
         let plain = key
             .open_in_place(
@@ -203,12 +213,12 @@ impl DatagramOpener {
                 Aad::from(header.as_bytes()),
                 sealed,
             )
-            .map_err(|_| DatagramError::Forged)?;
-        if let Some(key) = fresh {
-            if self.remembered.len() == REMEMBERED {
-                self.remembered.pop_front();
+            .map_err(|_| DatagramError::AuthenticationFailed)?;
+        if let Some(key) = derived {
+            if self.key_cache.len() == KEY_CACHE_SIZE {
+                self.key_cache.pop_front();
             }
-            self.remembered.push_back((header.key_id, header.salt, key));
+            self.key_cache.push_back((header.key_id, header.salt, key));
         }
         Ok((header.kind, plain))
     }
@@ -228,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_at_its_node_and_nowhere_else() {
+    fn datagram_opens_only_at_its_recipient() {
         let sealer = DatagramSealer::new(&ring(&[1])).expect("random");
         let mut opener = DatagramOpener::new(ring(&[1]));
         for text in ["one", "two", ""] {
@@ -240,13 +250,13 @@ mod tests {
             assert_eq!(opener.open(2, &mut sealed), Ok((7, text.as_bytes())));
         }
         assert_eq!(
-            sealer.seal(7, 2, &[0; MOST]),
-            Err(DatagramError::TooLong(MOST))
+            sealer.seal(7, 2, &[0; MAX_DATAGRAM_BYTES]),
+            Err(DatagramError::TooLong(MAX_DATAGRAM_BYTES))
         );
     }
 
     #[test]
-    fn every_altered_byte_is_noticed() {
+    fn every_modified_byte_is_detected() {
         let sealed = DatagramSealer::new(&ring(&[1]))
             .expect("random")
             .seal(1, 2, b"a beat")
@@ -260,7 +270,7 @@ mod tests {
         for length in 0..sealed.len() {
             assert!(
                 opener.open(2, &mut sealed[..length].to_vec()).is_err(),
-                "cut at {length}"
+                "truncated to {length} bytes"
             );
         }
         assert!(opener.open(2, &mut sealed.clone()).is_ok());
@@ -287,25 +297,28 @@ mod tests {
             .expect("random")
             .seal(1, 2, b"x")
             .expect("short");
-        assert_eq!(opener.open(2, &mut forged), Err(DatagramError::Forged));
+        assert_eq!(
+            opener.open(2, &mut forged),
+            Err(DatagramError::AuthenticationFailed)
+        );
     }
 
     #[test]
-    fn many_starts_of_senders_are_remembered_within_bounds() {
+    fn sender_key_cache_is_bounded() {
         let mut opener = DatagramOpener::new(ring(&[1]));
-        for _ in 0..REMEMBERED + 10 {
+        for _ in 0..KEY_CACHE_SIZE + 10 {
             let mut sealed = DatagramSealer::new(&ring(&[1]))
                 .expect("random")
                 .seal(1, 2, b"x")
                 .expect("short");
             assert!(opener.open(2, &mut sealed).is_ok());
         }
-        assert_eq!(opener.remembered.len(), REMEMBERED);
+        assert_eq!(opener.key_cache.len(), KEY_CACHE_SIZE);
     }
 
     proptest! {
         #[test]
-        fn no_bytes_open_or_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..2000), ours in any::<bool>()) {
+        fn arbitrary_bytes_are_rejected_without_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..2000), ours in any::<bool>()) {
             if ours && bytes.len() > 32 {
                 bytes[..8].copy_from_slice(&MAGIC);
                 bytes[10..12].copy_from_slice(&[2, 0]);

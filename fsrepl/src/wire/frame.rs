@@ -1,7 +1,9 @@
-//! One frame: a length, then header, body and payload under one authenticated encryption.
+//! Framing and encryption. A frame is a length field followed by a header, a body and a payload,
+//! which are encrypted together with AES-256-GCM.
 //!
-//! The nonce is the number of the frame on its connection and direction, so it is never sent and a
-//! frame that is replayed, dropped or moved does not authenticate. The length is authenticated too.
+//! The nonce is the frame's number within its connection and direction. It is never sent, so a
+//! replayed, dropped or reordered frame fails authentication. The length field is authenticated
+//! too.
 
 use super::WireError;
 use crate::limits;
@@ -14,38 +16,41 @@ use zerocopy::little_endian::{I64, U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use zeroize::Zeroizing;
 
-/// The length field in front of a frame.
-pub const LENGTH: usize = 4;
-/// The authentication tag at its end.
-pub const TAG: usize = 16;
-/// What a length field may say.
-pub const LEAST: usize = HEADER + TAG;
-/// What a length field may say.
-pub const MOST: usize = limits::FRAME_TOTAL - LENGTH;
-const _: () = assert!(MOST == HEADER + limits::FRAME_BODY + limits::FRAME_PAYLOAD + TAG);
-const _: () = assert!(MOST <= u32::MAX as usize);
+/// The size of the length field that precedes a frame.
+pub const LENGTH_LEN: usize = 4;
+/// The size of the authentication tag that ends a frame.
+pub const TAG_LEN: usize = 16;
+/// The smallest valid value of the length field.
+pub const MIN_FRAME_LEN: usize = HEADER_LEN + TAG_LEN;
+/// The largest valid value of the length field.
+pub const MAX_FRAME_LEN: usize = limits::FRAME_TOTAL - LENGTH_LEN;
+const _: () =
+    assert!(MAX_FRAME_LEN == HEADER_LEN + limits::FRAME_BODY + limits::FRAME_PAYLOAD + TAG_LEN);
+const _: () = assert!(MAX_FRAME_LEN <= u32::MAX as usize);
 
-/// What one direction of a connection is sealed with; `None` under `--insecure`.
+/// The secret for one direction of a connection, or `None` with `--insecure`.
 pub(super) type Secret = Option<Zeroizing<[u8; 32]>>;
 
-/// The keys of one direction: numbers the frames and moves to the next key in time.
-struct Keys {
+/// The key state of one direction. It counts frames and rekeys every [`limits::FRAMES_PER_KEY`]
+/// frames.
+struct KeyChain {
     chain: Option<(Zeroizing<[u8; 32]>, LessSafeKey)>,
     frame: u64,
 }
 
-impl Keys {
+impl KeyChain {
     fn new(secret: Secret) -> Self {
-        Keys {
+        KeyChain {
             chain: secret.map(|s| {
-                let key = key_of(&s);
+                let key = derive_aead_key(&s);
                 (s, key)
             }),
             frame: 0,
         }
     }
 
-    /// The key and nonce of the next frame. The number is spent whatever becomes of the frame.
+    /// Returns the key and nonce for the next frame. The frame number is consumed even if the frame
+    /// later fails.
     fn advance(&mut self) -> Result<Option<(&LessSafeKey, Nonce)>, WireError> {
         let number = self.frame;
         self.frame = number.checked_add(1).ok_or(WireError::Exhausted)?;
@@ -54,7 +59,7 @@ impl Keys {
         };
         if number != 0 && number.is_multiple_of(limits::FRAMES_PER_KEY) {
             let next = derive(secret, b"understudy next");
-            *key = key_of(&next);
+            *key = derive_aead_key(&next);
             *secret = next;
         }
         let mut nonce = [0; 12];
@@ -70,38 +75,44 @@ fn derive(secret: &[u8; 32], label: &[u8]) -> Zeroizing<[u8; 32]> {
     )
 }
 
-/// HKDF-Expand to 32 bytes.
+/// Derives 32 bytes with HKDF-Expand.
 pub(super) fn expand(prk: &hkdf::Prk, info: &[&[u8]]) -> Zeroizing<[u8; 32]> {
     let mut out = Zeroizing::new([0; 32]);
     prk.expand(info, hkdf::HKDF_SHA256)
         .and_then(|okm| okm.fill(out.as_mut()))
-        .expect("one hash of output is within what HKDF gives");
+        .expect("HKDF can produce one hash length of output");
     out
 }
 
-fn key_of(secret: &[u8; 32]) -> LessSafeKey {
+fn derive_aead_key(secret: &[u8; 32]) -> LessSafeKey {
     let key = derive(secret, b"understudy aes-256-gcm");
-    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("AES-256 takes 32 bytes"))
+    LessSafeKey::new(
+        UnboundKey::new(&AES_256_GCM, key.as_ref())
+            .expect("the key has the 32 bytes that AES-256 requires"),
+    )
 }
 
-/// Seals the frames of one direction of a connection.
-pub struct Sealer(Keys);
+/// Encrypts the frames of one direction of a connection.
+pub struct Sealer(KeyChain);
 
 impl Sealer {
     pub(super) fn new(secret: Secret) -> Self {
-        Sealer(Keys::new(secret))
+        Sealer(KeyChain::new(secret))
     }
 
-    /// A sealer without protection, the counterpart of `Opener::insecure`.
+    /// Creates a sealer that neither encrypts nor authenticates. It is the counterpart of
+    /// [`Opener::insecure`].
     pub fn insecure() -> Self {
         Sealer::new(None)
     }
 
-    /// Appends one sealed frame to `out` and sets the lengths in `header`. Frames must be sent in
-    /// the order they were sealed in, each once. Nothing is appended when this fails.
+    /// Appends one sealed frame to `out` and sets the lengths in `header`.
+    ///
+    /// Frames must be sent exactly once, in the order in which they were sealed.
     ///
     /// # Errors
-    /// Body or payload is beyond its bound in [`limits`], or the cipher cannot go on.
+    /// Fails without appending anything if the body or payload exceeds its limit in [`limits`], or
+    /// if the frame numbers are exhausted.
     pub fn seal(
         &mut self,
         header: &mut Header,
@@ -109,25 +120,25 @@ impl Sealer {
         payload: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(), WireError> {
-        within("body", body.len(), limits::FRAME_BODY)?;
-        within("payload", payload.len(), limits::FRAME_PAYLOAD)?;
+        check_length("body", body.len(), limits::FRAME_BODY)?;
+        check_length("payload", payload.len(), limits::FRAME_PAYLOAD)?;
         header.body_len = (body.len() as u32).into();
         header.payload_len = (payload.len() as u32).into();
         let sealing = self.0.advance()?;
 
-        let length = ((HEADER + body.len() + payload.len() + TAG) as u32).to_le_bytes();
-        out.reserve(LENGTH + HEADER + body.len() + payload.len() + TAG);
+        let length = ((HEADER_LEN + body.len() + payload.len() + TAG_LEN) as u32).to_le_bytes();
+        out.reserve(LENGTH_LEN + HEADER_LEN + body.len() + payload.len() + TAG_LEN);
         out.extend_from_slice(&length);
         let start = out.len();
         out.extend_from_slice(header.as_bytes());
         out.extend_from_slice(body);
         out.extend_from_slice(payload);
         match sealing {
-            None => out.extend_from_slice(&[0; TAG]),
+            None => out.extend_from_slice(&[0; TAG_LEN]),
             Some((key, nonce)) => {
                 let tag = key
                     .seal_in_place_separate_tag(nonce, Aad::from(length), &mut out[start..])
-                    .expect("AES-GCM seals anything of a frame's size");
+                    .expect("a frame is within the size limit of AES-GCM");
                 out.extend_from_slice(tag.as_ref());
             }
         }
@@ -135,15 +146,15 @@ impl Sealer {
     }
 }
 
-fn within(what: &'static str, length: usize, most: usize) -> Result<(), WireError> {
-    if length > most {
-        Err(WireError::TooLong { what, length, most })
+fn check_length(part: &'static str, length: usize, max: usize) -> Result<(), WireError> {
+    if length > max {
+        Err(WireError::TooLong { part, length, max })
     } else {
         Ok(())
     }
 }
 
-/// A frame, opened in the buffer it arrived in.
+/// A frame that was decrypted in place in the receive buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     pub header: &'a Header,
@@ -151,64 +162,65 @@ pub struct Frame<'a> {
     pub payload: &'a [u8],
 }
 
-/// Opens the frames of one direction of a connection.
-pub struct Opener(Keys);
+/// Authenticates and decrypts the frames of one direction of a connection.
+pub struct Opener(KeyChain);
 
 impl Opener {
     pub(super) fn new(secret: Secret) -> Self {
-        Opener(Keys::new(secret))
+        Opener(KeyChain::new(secret))
     }
 
-    /// An opener that believes everybody.
+    /// Creates an opener that accepts unauthenticated plaintext frames.
     pub fn insecure() -> Self {
         Opener::new(None)
     }
 
-    /// What the length field announces, if a frame can be that long.
-    pub fn length(field: [u8; LENGTH]) -> Result<usize, WireError> {
+    /// Decodes a length field. Fails if the value is outside the valid range.
+    pub fn parse_length(field: [u8; LENGTH_LEN]) -> Result<usize, WireError> {
         let length = u32::from_le_bytes(field) as usize;
-        if (LEAST..=MOST).contains(&length) {
+        if (MIN_FRAME_LEN..=MAX_FRAME_LEN).contains(&length) {
             Ok(length)
         } else {
-            Err(WireError::Length {
+            Err(WireError::InvalidLength {
                 length,
-                least: LEAST,
-                most: MOST,
+                min: MIN_FRAME_LEN,
+                max: MAX_FRAME_LEN,
             })
         }
     }
 
-    /// Opens in place the frame that follows a length field. After an error the stream is lost.
+    /// Decrypts in place the frame that follows the length field `field`. After an error, the
+    /// stream is unusable.
     pub fn open<'a>(
         &mut self,
-        field: [u8; LENGTH],
+        field: [u8; LENGTH_LEN],
         sealed: &'a mut [u8],
     ) -> Result<Frame<'a>, WireError> {
-        let length = Opener::length(field)?;
+        let length = Opener::parse_length(field)?;
         if length != sealed.len() {
             return Err(WireError::Truncated);
         }
         let plain: &[u8] = match self.0.advance()? {
             Some((key, nonce)) => key
                 .open_in_place(nonce, Aad::from(field), sealed)
-                .map_err(|_| WireError::Forged)?,
+                .map_err(|_| WireError::AuthenticationFailed)?,
             None => {
-                let (plain, tag) = sealed.split_at(length - TAG);
-                if tag != [0; TAG] {
-                    return Err(WireError::Forged);
+                let (plain, tag) = sealed.split_at(length - TAG_LEN);
+                if tag != [0; TAG_LEN] {
+                    return Err(WireError::AuthenticationFailed);
                 }
                 plain
             }
         };
-        split(plain)
+        split_frame(plain)
     }
 }
 
-fn split(plain: &[u8]) -> Result<Frame<'_>, WireError> {
-    let parts = |body, payload| WireError::Parts {
+fn split_frame(plain: &[u8]) -> Result<Frame<'_>, WireError> {
+    let parts = |body, payload| WireError::LengthMismatch {
         body,
         payload,
-        together: plain.len(),
+        total: plain.len(),
     };
     let (header, rest) = Header::ref_from_prefix(plain).map_err(|_| parts(0, 0))?;
     let (body, payload) = (header.body_len(), header.payload_len());
@@ -226,7 +238,7 @@ fn split(plain: &[u8]) -> Result<Frame<'_>, WireError> {
 
 #[cfg(test)]
 impl Sealer {
-    /// As if `frame` frames of the present key had been sealed.
+    /// Sets the frame counter without changing the key.
     pub(super) fn skip_to(&mut self, frame: u64) {
         self.0.frame = frame;
     }
@@ -239,12 +251,12 @@ impl Opener {
     }
 }
 
-// The fixed part of every frame.
+// The fixed header of every frame.
 //
-// Everything a write needs is in these 64 bytes, so that the common operations carry no encoded
-// body. What the fields mean depends on `kind`, which this layer does not interpret.
+// These 64 bytes hold everything that a write needs, so common operations have no encoded body. The
+// meaning of the fields depends on `kind`, which this layer does not interpret.
 
-/// Little endian, without padding, readable at any address.
+/// The frame header. It is little-endian, unpadded and readable at any alignment.
 #[derive(
     Clone,
     Copy,
@@ -278,12 +290,12 @@ pub struct Header {
     pub aux2: U32,
 }
 
-/// Size of a header on the wire.
-pub const HEADER: usize = 64;
-const _: () = assert!(size_of::<Header>() == HEADER);
+/// The size of a header on the wire.
+pub const HEADER_LEN: usize = 64;
+const _: () = assert!(size_of::<Header>() == HEADER_LEN);
 
 impl Header {
-    /// A header of this kind, everything else 0.
+    /// Creates a header of the given kind with all other fields zero.
     pub fn new(kind: u8) -> Self {
         Header {
             kind,
@@ -291,23 +303,24 @@ impl Header {
         }
     }
 
-    /// Place in the sequence, and the highest place acknowledged when this was issued.
+    /// Sets the sequence number, and the highest sequence number that was acknowledged when the
+    /// operation was issued.
     #[must_use]
-    pub fn order(mut self, seq: u64, after: u64) -> Self {
+    pub fn with_sequence(mut self, seq: u64, after: u64) -> Self {
         self.seq = seq.into();
         self.after = after.into();
         self
     }
 
-    /// The object and the offset in it.
+    /// Sets the object and the offset within it.
     #[must_use]
-    pub fn at(mut self, object: u64, offset: u64) -> Self {
+    pub fn with_object(mut self, object: u64, offset: u64) -> Self {
         self.object = object.into();
         self.offset = offset.into();
         self
     }
 
-    /// The modification time the primary decided.
+    /// Sets the modification time that the primary assigned.
     #[must_use]
     pub fn mtime(mut self, sec: i64, nsec: u32) -> Self {
         self.mtime_sec = sec.into();
@@ -315,14 +328,14 @@ impl Header {
         self
     }
 
-    /// Kind-specific flag bits.
+    /// Sets the kind-specific flag bits.
     #[must_use]
     pub fn flags(mut self, flags: u8) -> Self {
         self.flags = flags;
         self
     }
 
-    /// The two kind-specific numbers.
+    /// Sets the two kind-specific values.
     #[must_use]
     pub fn aux(mut self, aux: u32, aux2: u32) -> Self {
         self.aux = aux.into();
@@ -330,26 +343,26 @@ impl Header {
         self
     }
 
-    /// Bytes of the body, as the header says.
+    /// Returns the declared body length in bytes.
     pub fn body_len(&self) -> usize {
         self.body_len.get() as usize
     }
 
-    /// Bytes of the payload, as the header says.
+    /// Returns the declared payload length in bytes.
     pub fn payload_len(&self) -> usize {
         self.payload_len.get() as usize
     }
 }
 
-// From what a socket delivers to opened frames.
+// Reading frames from a socket.
 //
-// One `fill` takes as much as the socket has, `next` then yields every complete frame of it, so
-// that a burst costs one system call. Frames are opened where they were received. The buffer
-// grows only to what an announced and possible frame needs.
+// `fill` receives all available bytes, and `next` then yields each complete frame, so a burst costs
+// one system call. Frames are decrypted in place. The buffer grows only for a frame with a valid
+// length field.
 
 /// The receiving half of a connection.
 pub trait Recv {
-    /// Behaves like `recv(2)`: 0 is the end of the stream.
+    /// Behaves like `recv(2)`. Returns 0 at the end of the stream.
     fn recv(&mut self, buf: &mut [u8]) -> io::Result<usize>;
 }
 
@@ -365,14 +378,14 @@ impl Recv for Arc<TcpStream> {
     }
 }
 
-/// Less room than this behind a partial frame, and it is moved to the front first.
-const ROOM: usize = 64 * 1024;
+/// A partial frame is moved to the front of the buffer if fewer bytes than this are free behind it.
+const MIN_FREE_SPACE: usize = 64 * 1024;
 
-/// Receives, finds and opens frames.
+/// Receives bytes, splits them into frames and decrypts the frames.
 pub struct FrameReader<R> {
     source: R,
     opener: Opener,
-    /// Bytes `start..end` are received and not yet given out.
+    /// Bytes `start..end` have been received but not yet returned as frames.
     buffer: Vec<u8>,
     start: usize,
     end: usize,
@@ -380,12 +393,13 @@ pub struct FrameReader<R> {
 }
 
 impl<R: Recv> FrameReader<R> {
-    /// Reads `source` from its next byte on; `opener` must be at the same place.
+    /// Creates a reader. `opener` must expect the frame that starts at the next byte of `source`.
     pub fn new(source: R, opener: Opener) -> Self {
         FrameReader::with_buffer(source, opener, limits::RECEIVE_BUFFER)
     }
 
-    /// The same with a buffer of so many bytes, which grows when a frame needs it: for connections that say little.
+    /// Like [`Self::new`], with an initial buffer of `bytes` bytes that grows on demand. Intended
+    /// for connections with little traffic.
     pub fn with_buffer(source: R, opener: Opener, bytes: usize) -> Self {
         FrameReader {
             source,
@@ -397,69 +411,76 @@ impl<R: Recv> FrameReader<R> {
         }
     }
 
-    /// One receive of whatever is there. Ok(0): nothing was read because the buffer is full of
-    /// frames that `next` has to give out first. The end of the stream is an error. After a
-    /// timeout (`WireError::is_timeout`) the reader is as before, after other errors it refuses.
+    /// Performs one receive and returns the number of bytes read.
+    ///
+    /// Returns `Ok(0)` if the buffer is full of frames, which `next` must consume first.
+    ///
+    /// # Errors
+    /// The end of the stream is an error. After a timeout (`WireError::is_timeout`) the reader
+    /// remains usable. After any other error, all further calls fail.
     pub fn fill(&mut self) -> Result<usize, WireError> {
         if self.failed {
             return Err(WireError::Failed);
         }
         let result = self
-            .make_room()
-            .and_then(|room| if room { self.receive() } else { Ok(0) });
+            .reserve_space()
+            .and_then(|has_space| if has_space { self.receive() } else { Ok(0) });
         self.failed = result.as_ref().is_err_and(|e| !e.is_timeout());
         result
     }
 
-    /// The next complete frame among the received bytes; `None`: `fill` first.
+    /// Returns the next complete frame, or `None` if `fill` must be called first.
     #[expect(
         clippy::should_implement_trait,
-        reason = "the frame borrows the reader, which Iterator cannot say"
+        reason = "the frame borrows the reader, which Iterator cannot express"
     )]
     pub fn next(&mut self) -> Result<Option<Frame<'_>>, WireError> {
         if self.failed {
             return Err(WireError::Failed);
         }
-        let (field, length) = match self.announced() {
-            Ok(Some(announced)) if self.end - self.start >= LENGTH + announced.1 => announced,
+        let (field, length) = match self.peek_length() {
+            Ok(Some(announced)) if self.end - self.start >= LENGTH_LEN + announced.1 => announced,
             Ok(_) => return Ok(None),
             Err(error) => {
                 self.failed = true;
                 return Err(error);
             }
         };
-        let at = self.start + LENGTH;
+        let at = self.start + LENGTH_LEN;
         self.start = at + length;
         let frame = self.opener.open(field, &mut self.buffer[at..at + length]);
         self.failed = frame.is_err();
         frame.map(Some)
     }
 
-    /// True when `next` has something to say without another `fill`.
+    /// Returns true if `next` would return a frame or an error without another `fill`.
     pub fn has_frame(&self) -> bool {
         self.failed
-            || self.announced().map_or(true, |a| {
-                a.is_some_and(|(_, l)| self.end - self.start >= LENGTH + l)
+            || self.peek_length().map_or(true, |a| {
+                a.is_some_and(|(_, l)| self.end - self.start >= LENGTH_LEN + l)
             })
     }
 
-    /// The length field of the frame at the front, if it is there.
-    fn announced(&self) -> Result<Option<([u8; LENGTH], usize)>, WireError> {
-        match self.buffer[self.start..self.end].first_chunk::<LENGTH>() {
+    /// Returns the length field of the first buffered frame, or `None` if it is incomplete.
+    fn peek_length(&self) -> Result<Option<([u8; LENGTH_LEN], usize)>, WireError> {
+        match self.buffer[self.start..self.end].first_chunk::<LENGTH_LEN>() {
             None => Ok(None),
-            Some(field) => Ok(Some((*field, Opener::length(*field)?))),
+            Some(field) => Ok(Some((*field, Opener::parse_length(*field)?))),
         }
     }
 
-    /// Room for the rest of the frame at the front. False: that frame is complete and the buffer full.
-    fn make_room(&mut self) -> Result<bool, WireError> {
+    /// Reserves buffer space for the rest of the first frame. Returns false if that frame is
+    /// complete and the buffer is full.
+    fn reserve_space(&mut self) -> Result<bool, WireError> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
             return Ok(true);
         }
-        let need = LENGTH + self.announced()?.map_or(0, |(_, length)| length);
+        let need = LENGTH_LEN + self.peek_length()?.map_or(0, |(_, length)| length);
         let have = self.end - self.start;
-        if self.buffer.len() - self.end < need.saturating_sub(have).max(ROOM) && self.start > 0 {
+        if self.buffer.len() - self.end < need.saturating_sub(have).max(MIN_FREE_SPACE)
+            && self.start > 0
+        {
             self.buffer.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, have);
         }

@@ -1,15 +1,18 @@
-//! How two nodes meet on a fresh TCP connection.
+//! The handshake on a new TCP connection, modelled on Noise NNpsk0.
 //!
-//! Greetings in the clear settle version, mode, channel and key; an ephemeral agreement mixed with
-//! the shared key gives the keys of this connection; each end proves that it reached the same ones
-//! before anything an application says is sent or believed; then each side's hello travels sealed.
+//! 1. Plaintext greetings negotiate the version, mode, channel and key.
+//! 2. An ephemeral X25519 agreement, mixed with the shared key, yields the connection's keys.
+//! 3. Each side proves that it derived the same keys, before any application data is sent or
+//!    trusted.
+//! 4. Both sides exchange an encrypted hello.
+//!
 //! Nothing is read beyond the last byte of the handshake.
 
 #[cfg(test)]
 mod tests;
 
 use super::WireError;
-use super::frame::{Header, LENGTH, Opener, Sealer};
+use super::frame::{Header, LENGTH_LEN, Opener, Sealer};
 use super::keys::{Auth, Hex, Key};
 use crate::wire::frame::expand;
 use crate::{faults, limits};
@@ -23,44 +26,46 @@ use zerocopy::little_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use zeroize::Zeroizing;
 
-/// Protocol versions this program speaks.
-const VERSIONS: Versions = Versions {
+/// The protocol versions that this build supports.
+const VERSIONS: VersionRange = VersionRange {
     oldest: 1,
     newest: 3,
 };
-/// Since this one a secondary makes files that get their name later ([`crate::id::ObjectId::NAMELESS`]).
-pub const NAMELESS: u16 = 2;
-/// Since this one it keeps one order over the directories of a module ([`crate::op::kind::AFTER`]).
-pub const WRITE_ORDER: u16 = 3;
+/// The first version in which the secondary stages unnamed files
+/// ([`crate::id::ObjectId::STAGING`]).
+pub const STAGING_VERSION: u16 = 2;
+/// The first version in which the secondary preserves write order across the directories of a
+/// module ([`crate::op::kind::AFTER`]).
+pub const WRITE_ORDER_VERSION: u16 = 3;
 
-/// What this node says it speaks.
-fn spoken() -> Versions {
-    faults::protocol_version().map_or(VERSIONS, |version| Versions {
+/// Returns the versions that this node advertises.
+fn advertised_versions() -> VersionRange {
+    faults::protocol_version().map_or(VERSIONS, |version| VersionRange {
         oldest: version,
         newest: version,
     })
 }
 
-/// Kinds of the two sealed frames of a handshake.
+/// The kinds of the two encrypted handshake frames.
 const HELLO: u8 = 1;
 const REFUSAL: u8 = 2;
 
-/// What a connection is for; each has keys of its own.
+/// The purpose of a connection. Each channel derives different keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Channel {
     /// Operations and acknowledgements.
     Ordered = 1,
-    /// Resync content.
+    /// Resync and verify queries.
     Bulk = 2,
-    /// Questions and orders between daemons and engines of a cluster.
+    /// Requests and commands between the daemons and engines of a cluster.
     Control = 3,
-    /// Votes.
+    /// Requests to the witness.
     Witness = 4,
 }
 
 impl Channel {
-    fn of(number: u8) -> Option<Self> {
+    fn from_u8(number: u8) -> Option<Self> {
         [
             Channel::Ordered,
             Channel::Bulk,
@@ -72,44 +77,44 @@ impl Channel {
     }
 }
 
-/// Why two nodes did not come together.
+/// The reason why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
-    /// What answers (or asks) speaks another protocol.
-    #[error("the other end does not speak this protocol: is the address right?")]
-    Stranger,
+    /// The other side uses a different protocol.
+    #[error("the remote side does not use the understudy protocol; check the address")]
+    UnknownProtocol,
     #[error(
-        "protocol versions do not meet: this node speaks {ours}, the peer {theirs}: upgrade the older one"
+        "incompatible protocol versions: this node supports {ours}, the peer {theirs}; upgrade the older node"
     )]
     Version { ours: String, theirs: String },
     #[error(
-        "the peer runs with --insecure and this node with a key: give both the same key file, or neither"
+        "the peer runs with --insecure, but this node uses a key; use the same key file on both nodes, or --insecure on both"
     )]
     PeerInsecure,
     #[error(
-        "the peer wants a key and this node runs with --insecure: give both the same key file, or neither"
+        "the peer requires a key, but this node runs with --insecure; use the same key file on both nodes, or --insecure on both"
     )]
     PeerKeyed,
-    /// The id is the one the connecting node chose.
+    /// `id` identifies the key that the connecting node chose.
     #[error(
-        "the nodes have different keys: key {id} is not the same on both: give both the same key file"
+        "the nodes have different keys: key {id} does not match; use the same key file on both nodes"
     )]
     DifferentKeys { id: String },
-    /// In the acceptor's words.
+    /// The acceptor refused the connection for the given reason.
     #[error("the peer refused: {0}")]
     Refused(String),
-    /// In our own words, which the peer has been told.
+    /// This node refused the connection and sent the given reason to the peer.
     #[error("refused the peer: {0}")]
     Refusing(String),
-    #[error("a hello of {0} bytes is too long: at most {most}", most = limits::HELLO)]
+    #[error("the hello message is too long: {0} bytes, limit {most}", most = limits::MAX_HELLO_BYTES)]
     HelloTooLong(usize),
-    #[error("the peer broke the protocol of the handshake: {0}")]
+    #[error("protocol error in the handshake: {0}")]
     Malformed(&'static str),
-    #[error("the peer did not finish the handshake in time")]
+    #[error("the handshake timed out")]
     Timeout,
     #[error("the peer closed the connection during the handshake")]
     Closed,
-    #[error("the system gave no random bytes")]
+    #[error("the system's random number generator failed")]
     Random,
     #[error(transparent)]
     Wire(#[from] WireError),
@@ -129,19 +134,19 @@ impl From<io::Error> for HandshakeError {
     }
 }
 
-/// Two nodes that know each other.
+/// The result of a successful handshake.
 pub struct Established {
-    /// For what we send.
+    /// Encrypts outgoing frames.
     pub sealer: Sealer,
-    /// For what we receive.
+    /// Decrypts incoming frames.
     pub opener: Opener,
-    /// What the peer's application said.
+    /// The peer's application-level hello.
     pub peer_hello: Vec<u8>,
-    /// What this connection is for.
+    /// The purpose of this connection.
     pub channel: Channel,
-    /// Protocol version of this connection.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// Id of the key that both ends proved; zeros without keys.
+    /// The ID of the key that both sides proved, or zeros in insecure mode.
     pub key_id: [u8; 16],
 }
 
@@ -157,10 +162,12 @@ impl std::fmt::Debug for Established {
     }
 }
 
-/// Opens a connection. The stream must be in blocking mode; its timeouts are left as they were.
+/// Runs the connecting side of the handshake. The stream must be in blocking mode. On success, its
+/// timeouts are restored.
 ///
 /// # Errors
-/// The ends share no version, mode or key, the peer refuses, or the connection or the time ends first.
+/// Fails if the sides have no common version, mode or key, if the peer refuses, if the connection
+/// closes, or if `deadline` passes.
 pub fn connect(
     stream: &TcpStream,
     auth: &Auth,
@@ -168,58 +175,62 @@ pub fn connect(
     hello: &[u8],
     deadline: Instant,
 ) -> Result<Established, HandshakeError> {
-    Timed::run(stream, deadline, |s| {
-        connect_on(s, spoken(), auth, channel, hello)
+    DeadlineStream::run(stream, deadline, |s| {
+        connect_on(s, advertised_versions(), auth, channel, hello)
     })
 }
 
-/// Answers a connection. `respond` sees the peer's hello only after the peer has proved its key; it
-/// gives our hello, or the words the peer is refused with.
+/// Runs the accepting side of the handshake.
+///
+/// `respond` receives the peer's hello only after the peer has proved its key. It returns the local
+/// hello, or the reason for refusing the peer.
 ///
 /// # Errors
-/// As [`connect`]; also when `respond` has refused.
+/// Fails like [`connect`], and also if `respond` refuses.
 pub fn accept(
     stream: &TcpStream,
     auth: &Auth,
     deadline: Instant,
     respond: impl FnOnce(Channel, &[u8]) -> Result<Vec<u8>, String>,
 ) -> Result<Established, HandshakeError> {
-    Timed::run(stream, deadline, |s| accept_on(s, spoken(), auth, respond))
+    DeadlineStream::run(stream, deadline, |s| {
+        accept_on(s, advertised_versions(), auth, respond)
+    })
 }
 
 fn connect_on<S: Read + Write>(
     stream: &mut S,
-    versions: Versions,
+    versions: VersionRange,
     auth: &Auth,
     channel: Channel,
     hello: &[u8],
 ) -> Result<Established, HandshakeError> {
-    fits(hello)?;
-    let (key, ephemeral) = (own_key(auth), fresh(auth)?);
+    check_hello_size(hello)?;
+    let (key, ephemeral) = (preferred_key(auth), generate_ephemeral(auth)?);
     let ours = Greeting {
         key_id: key.as_ref().map_or([0; 16], |k| k.id),
         channel: channel as u8,
-        ..greet(CONNECTOR, versions, auth, &ephemeral)
+        ..build_greeting(CONNECTOR_MAGIC, versions, auth, &ephemeral)
     };
     stream.write_all(ours.as_bytes())?;
 
-    let theirs = read_greeting(stream, ACCEPTOR)?;
-    let version = judge(&ours, &theirs)?;
-    let schedule = schedule(key.as_ref(), ephemeral, &theirs.public, &ours, &theirs)?;
-    if !schedule.proves(End::Acceptor, &read_array(stream)?) {
-        // No proof is 0, so the acceptor learns that its proof was wrong.
+    let theirs = read_greeting(stream, ACCEPTOR_MAGIC)?;
+    let version = check_acceptor_greeting(&ours, &theirs)?;
+    let schedule = derive_schedule(key.as_ref(), ephemeral, &theirs.public, &ours, &theirs)?;
+    if !schedule.verify_proof(Side::Acceptor, &read_array(stream)?) {
+        // A valid proof is never zero, so this signals to the acceptor that its proof was rejected.
         stream.write_all(&[0; 32])?;
-        return Err(different(&ours));
+        return Err(key_error(&ours));
     }
 
-    let (mut sealer, mut opener) = frames(auth, &schedule, End::Connector, &ours);
-    let mut message = schedule.proof(End::Connector).to_vec();
+    let (mut sealer, mut opener) = create_ciphers(auth, &schedule, Side::Connector, &ours);
+    let mut message = schedule.proof(Side::Connector).to_vec();
     sealer.seal(&mut Header::new(HELLO), hello, &[], &mut message)?;
     stream.write_all(&message)?;
     let peer_hello = match read_hello(stream, &mut opener)? {
         (HELLO, hello) => hello,
-        (REFUSAL, words) => return Err(HandshakeError::Refused(legible(&words))),
-        _ => return Err(HandshakeError::Malformed("neither hello nor refusal")),
+        (REFUSAL, reason) => return Err(HandshakeError::Refused(sanitize(&reason))),
+        _ => return Err(HandshakeError::Malformed("expected a hello or a refusal")),
     };
     Ok(Established {
         sealer,
@@ -233,53 +244,54 @@ fn connect_on<S: Read + Write>(
 
 fn accept_on<S: Read + Write>(
     stream: &mut S,
-    versions: Versions,
+    versions: VersionRange,
     auth: &Auth,
     respond: impl FnOnce(Channel, &[u8]) -> Result<Vec<u8>, String>,
 ) -> Result<Established, HandshakeError> {
-    let theirs = read_greeting(stream, CONNECTOR)?;
-    let ephemeral = fresh(auth)?;
+    let theirs = read_greeting(stream, CONNECTOR_MAGIC)?;
+    let ephemeral = generate_ephemeral(auth)?;
     let mut ours = Greeting {
         key_id: theirs.key_id,
         channel: theirs.channel,
-        ..greet(ACCEPTOR, versions, auth, &ephemeral)
+        ..build_greeting(ACCEPTOR_MAGIC, versions, auth, &ephemeral)
     };
-    let (key, channel, version) = match examine(versions, auth, &theirs) {
-        Ok(examined) => examined,
-        Err((verdict, error)) => {
-            ours.verdict = verdict;
-            // The peer may be gone already; what was wrong matters more.
+    let (key, channel, version) = match check_connector_greeting(versions, auth, &theirs) {
+        Ok(negotiated) => negotiated,
+        Err((status, error)) => {
+            ours.status = status;
+            // The peer may already have disconnected. The original error is more useful than a
+            // write error.
             let _ = stream.write_all(ours.as_bytes());
             return Err(error);
         }
     };
-    let schedule = schedule(key.as_ref(), ephemeral, &theirs.public, &theirs, &ours)?;
+    let schedule = derive_schedule(key.as_ref(), ephemeral, &theirs.public, &theirs, &ours)?;
     let mut message = ours.as_bytes().to_vec();
-    message.extend_from_slice(schedule.proof(End::Acceptor).as_ref());
+    message.extend_from_slice(schedule.proof(Side::Acceptor).as_ref());
     stream.write_all(&message)?;
-    if !schedule.proves(End::Connector, &read_array(stream)?) {
-        return Err(different(&theirs));
+    if !schedule.verify_proof(Side::Connector, &read_array(stream)?) {
+        return Err(key_error(&theirs));
     }
 
-    let (mut sealer, mut opener) = frames(auth, &schedule, End::Acceptor, &theirs);
+    let (mut sealer, mut opener) = create_ciphers(auth, &schedule, Side::Acceptor, &theirs);
     let (HELLO, peer_hello) = read_hello(stream, &mut opener)? else {
-        return Err(HandshakeError::Malformed("no hello"));
+        return Err(HandshakeError::Malformed("expected a hello"));
     };
-    let answer = respond(channel, &peer_hello).and_then(|hello| match fits(&hello) {
+    let response = respond(channel, &peer_hello).and_then(|hello| match check_hello_size(&hello) {
         Ok(()) => Ok(hello),
         Err(e) => Err(e.to_string()),
     });
-    let (kind, said) = match &answer {
+    let (kind, body) = match &response {
         Ok(hello) => (HELLO, &hello[..]),
-        Err(words) => (
+        Err(reason) => (
             REFUSAL,
-            &words.as_bytes()[..words.len().min(limits::REFUSAL)],
+            &reason.as_bytes()[..reason.len().min(limits::MAX_REFUSAL_LEN)],
         ),
     };
     let mut message = Vec::new();
-    sealer.seal(&mut Header::new(kind), said, &[], &mut message)?;
+    sealer.seal(&mut Header::new(kind), body, &[], &mut message)?;
     stream.write_all(&message)?;
-    answer.map_err(HandshakeError::Refusing)?;
+    response.map_err(HandshakeError::Refusing)?;
     Ok(Established {
         sealer,
         opener,
@@ -290,129 +302,152 @@ fn accept_on<S: Read + Write>(
     })
 }
 
-/// The acceptor's view of a connector's greeting: what to go on with, or the verdict to send.
-fn examine(
-    versions: Versions,
+/// Validates the connector's greeting. Returns the negotiated parameters, or the status code to
+/// send together with the error.
+fn check_connector_greeting(
+    versions: VersionRange,
     auth: &Auth,
     theirs: &Greeting,
 ) -> Result<(Option<Key>, Channel, u16), (u8, HandshakeError)> {
-    let Some(version) = versions.common(Versions::of(theirs)) else {
-        return Err((VERSION, skewed(versions, Versions::of(theirs))));
+    let Some(version) = versions.common(VersionRange::of(theirs)) else {
+        return Err((
+            STATUS_BAD_VERSION,
+            version_error(versions, VersionRange::of(theirs)),
+        ));
     };
     let key = match (auth, theirs.mode) {
-        (Auth::Insecure, INSECURE) => None,
-        (Auth::Insecure, _) => return Err((MODE, HandshakeError::PeerKeyed)),
-        (Auth::Keys(_), INSECURE) => {
-            return Err((MODE, HandshakeError::PeerInsecure));
+        (Auth::Insecure, MODE_INSECURE) => None,
+        (Auth::Insecure, _) => return Err((STATUS_BAD_MODE, HandshakeError::PeerKeyed)),
+        (Auth::Keys(_), MODE_INSECURE) => {
+            return Err((STATUS_BAD_MODE, HandshakeError::PeerInsecure));
         }
         (Auth::Keys(ring), _) => match ring.find(&theirs.key_id) {
             Some(key) => Some(key.clone()),
-            None => return Err((KEY, different(theirs))),
+            None => return Err((STATUS_BAD_KEY, key_error(theirs))),
         },
     };
-    match Channel::of(theirs.channel) {
+    match Channel::from_u8(theirs.channel) {
         Some(channel) => Ok((key, channel, version)),
-        None => Err((CHANNEL, HandshakeError::Malformed("unknown channel"))),
-    }
-}
-
-/// The connector's view of the acceptor's greeting. Verdicts are not authenticated: whoever can
-/// forge one could as well cut the connection, and none of them makes us go on.
-fn judge(ours: &Greeting, theirs: &Greeting) -> Result<u16, HandshakeError> {
-    let (own, other) = (Versions::of(ours), Versions::of(theirs));
-    let version = own.common(other).ok_or_else(|| skewed(own, other))?;
-    match (ours.mode, theirs.mode) {
-        (INSECURE, m) if m != INSECURE => {
-            return Err(HandshakeError::PeerKeyed);
-        }
-        (KEYED, m) if m != KEYED => return Err(HandshakeError::PeerInsecure),
-        _ => {}
-    }
-    match theirs.verdict {
-        PROCEED if theirs.key_id == ours.key_id && theirs.channel == ours.channel => Ok(version),
-        KEY => Err(different(ours)),
-        VERSION => Err(skewed(own, other)),
-        CHANNEL => Err(HandshakeError::Malformed("it does not know this channel")),
-        _ => Err(HandshakeError::Malformed(
-            "its greeting does not match ours",
+        None => Err((
+            STATUS_BAD_CHANNEL,
+            HandshakeError::Malformed("unknown channel"),
         )),
     }
 }
 
-fn skewed(ours: Versions, theirs: Versions) -> HandshakeError {
+/// Validates the acceptor's greeting and returns the negotiated version.
+///
+/// Status codes are not authenticated. An attacker who can forge one could equally cut the
+/// connection, and no forged code can make the handshake succeed.
+fn check_acceptor_greeting(ours: &Greeting, theirs: &Greeting) -> Result<u16, HandshakeError> {
+    let (local, remote) = (VersionRange::of(ours), VersionRange::of(theirs));
+    let version = local
+        .common(remote)
+        .ok_or_else(|| version_error(local, remote))?;
+    match (ours.mode, theirs.mode) {
+        (MODE_INSECURE, m) if m != MODE_INSECURE => {
+            return Err(HandshakeError::PeerKeyed);
+        }
+        (MODE_KEYED, m) if m != MODE_KEYED => return Err(HandshakeError::PeerInsecure),
+        _ => {}
+    }
+    match theirs.status {
+        STATUS_OK if theirs.key_id == ours.key_id && theirs.channel == ours.channel => Ok(version),
+        STATUS_BAD_KEY => Err(key_error(ours)),
+        STATUS_BAD_VERSION => Err(version_error(local, remote)),
+        STATUS_BAD_CHANNEL => Err(HandshakeError::Malformed(
+            "the peer does not support this channel",
+        )),
+        _ => Err(HandshakeError::Malformed(
+            "the peer's greeting does not match the local one",
+        )),
+    }
+}
+
+fn version_error(ours: VersionRange, theirs: VersionRange) -> HandshakeError {
     HandshakeError::Version {
         ours: ours.to_string(),
         theirs: theirs.to_string(),
     }
 }
 
-fn different(connector: &Greeting) -> HandshakeError {
+fn key_error(connector: &Greeting) -> HandshakeError {
     HandshakeError::DifferentKeys {
         id: Hex(&connector.key_id).to_string(),
     }
 }
 
-fn own_key(auth: &Auth) -> Option<Key> {
+fn preferred_key(auth: &Auth) -> Option<Key> {
     match auth {
         Auth::Insecure => None,
         Auth::Keys(ring) => Some(ring.first().clone()),
     }
 }
 
-fn fresh(auth: &Auth) -> Result<Ephemeral, HandshakeError> {
-    Ephemeral::new(matches!(auth, Auth::Keys(_))).ok_or(HandshakeError::Random)
+fn generate_ephemeral(auth: &Auth) -> Result<EphemeralKey, HandshakeError> {
+    EphemeralKey::new(matches!(auth, Auth::Keys(_))).ok_or(HandshakeError::Random)
 }
 
-fn greet(magic: [u8; 8], versions: Versions, auth: &Auth, ephemeral: &Ephemeral) -> Greeting {
+fn build_greeting(
+    magic: [u8; 8],
+    versions: VersionRange,
+    auth: &Auth,
+    ephemeral: &EphemeralKey,
+) -> Greeting {
     Greeting {
         magic,
         oldest: versions.oldest.into(),
         newest: versions.newest.into(),
         mode: if matches!(auth, Auth::Keys(_)) {
-            KEYED
+            MODE_KEYED
         } else {
-            INSECURE
+            MODE_INSECURE
         },
         public: ephemeral.public,
         ..Greeting::default()
     }
 }
 
-fn schedule(
+fn derive_schedule(
     key: Option<&Key>,
-    ours: Ephemeral,
+    ours: EphemeralKey,
     peer: &[u8; 32],
     connector: &Greeting,
     acceptor: &Greeting,
-) -> Result<Schedule, HandshakeError> {
-    Schedule::new(
+) -> Result<KeySchedule, HandshakeError> {
+    KeySchedule::new(
         key.map_or(&[0; 32], Key::secret),
         ours,
         peer,
         connector,
         acceptor,
     )
-    .ok_or(HandshakeError::Malformed("unusable ephemeral key"))
+    .ok_or(HandshakeError::Malformed("invalid ephemeral key"))
 }
 
-/// What we seal with and open with, as the end `us`.
-fn frames(auth: &Auth, schedule: &Schedule, us: End, connector: &Greeting) -> (Sealer, Opener) {
-    let peer = if us == End::Connector {
-        End::Acceptor
+/// Creates the sealer and opener for the side `local`.
+fn create_ciphers(
+    auth: &Auth,
+    schedule: &KeySchedule,
+    local: Side,
+    connector: &Greeting,
+) -> (Sealer, Opener) {
+    let peer = if local == Side::Connector {
+        Side::Acceptor
     } else {
-        End::Connector
+        Side::Connector
     };
     match auth {
         Auth::Insecure => (Sealer::insecure(), Opener::insecure()),
         Auth::Keys(_) => {
-            let secret = |end| Some(schedule.frames(end, connector.channel));
-            (Sealer::new(secret(us)), Opener::new(secret(peer)))
+            let secret = |end| Some(schedule.frame_secret(end, connector.channel));
+            (Sealer::new(secret(local)), Opener::new(secret(peer)))
         }
     }
 }
 
-fn fits(hello: &[u8]) -> Result<(), HandshakeError> {
-    if hello.len() > limits::HELLO {
+fn check_hello_size(hello: &[u8]) -> Result<(), HandshakeError> {
+    if hello.len() > limits::MAX_HELLO_BYTES {
         Err(HandshakeError::HelloTooLong(hello.len()))
     } else {
         Ok(())
@@ -425,60 +460,61 @@ fn read_array<S: Read, const N: usize>(stream: &mut S) -> Result<[u8; N], Handsh
     Ok(bytes)
 }
 
-/// The magic comes first, so that a stranger is recognised by its first bytes.
+/// Reads a greeting. The magic is checked first, so that an unknown protocol is detected from its
+/// first bytes.
 fn read_greeting<S: Read>(stream: &mut S, magic: [u8; 8]) -> Result<Greeting, HandshakeError> {
-    let mut bytes = [0; SIZE];
+    let mut bytes = [0; GREETING_LEN];
     let (start, rest) = bytes.split_at_mut(magic.len());
     stream.read_exact(start)?;
     if start != magic {
-        return Err(HandshakeError::Stranger);
+        return Err(HandshakeError::UnknownProtocol);
     }
     stream.read_exact(rest)?;
-    Greeting::read_from_bytes(&bytes).map_err(|_| HandshakeError::Malformed("greeting"))
+    Greeting::read_from_bytes(&bytes).map_err(|_| HandshakeError::Malformed("invalid greeting"))
 }
 
-/// One sealed frame, not a byte more.
+/// Reads exactly one encrypted frame and returns its kind and body.
 fn read_hello<S: Read>(
     stream: &mut S,
     opener: &mut Opener,
 ) -> Result<(u8, Vec<u8>), HandshakeError> {
-    let field: [u8; LENGTH] = read_array(stream)?;
-    let length = Opener::length(field)?;
-    if length > limits::HELLO + super::frame::LEAST {
-        return Err(HandshakeError::Malformed("hello too long"));
+    let field: [u8; LENGTH_LEN] = read_array(stream)?;
+    let length = Opener::parse_length(field)?;
+    if length > limits::MAX_HELLO_BYTES + super::frame::MIN_FRAME_LEN {
+        return Err(HandshakeError::Malformed("the hello is too long"));
     }
     let mut sealed = vec![0; length];
     stream.read_exact(&mut sealed)?;
     let frame = opener.open(field, &mut sealed)?;
     if !frame.payload.is_empty() {
-        return Err(HandshakeError::Malformed("hello with a payload"));
+        return Err(HandshakeError::Malformed("the hello has a payload"));
     }
     Ok((frame.header.kind, frame.body.to_vec()))
 }
 
-/// The peer's words, safe for a terminal.
-fn legible(words: &[u8]) -> String {
-    let words = &words[..words.len().min(limits::REFUSAL)];
-    String::from_utf8_lossy(words)
+/// Truncates text from the peer and replaces control characters, so that it is safe to print.
+fn sanitize(reason: &[u8]) -> String {
+    let reason = &reason[..reason.len().min(limits::MAX_REFUSAL_LEN)];
+    String::from_utf8_lossy(reason)
         .chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()
 }
 
-/// A stream that gives up at a moment, however slowly bytes drip in.
-struct Timed<'a> {
+/// A stream with an absolute deadline, which a slowly sending peer cannot extend.
+struct DeadlineStream<'a> {
     stream: &'a TcpStream,
     deadline: Instant,
 }
 
-impl Timed<'_> {
+impl DeadlineStream<'_> {
     fn run<T>(
         stream: &TcpStream,
         deadline: Instant,
-        handshake: impl FnOnce(&mut Timed<'_>) -> Result<T, HandshakeError>,
+        handshake: impl FnOnce(&mut DeadlineStream<'_>) -> Result<T, HandshakeError>,
     ) -> Result<T, HandshakeError> {
         let (read, write) = (stream.read_timeout()?, stream.write_timeout()?);
-        let done = handshake(&mut Timed { stream, deadline })?;
+        let done = handshake(&mut DeadlineStream { stream, deadline })?;
         stream.set_read_timeout(read)?;
         stream.set_write_timeout(write)?;
         Ok(done)
@@ -487,19 +523,19 @@ impl Timed<'_> {
     fn remaining(&self) -> io::Result<Option<Duration>> {
         match self.deadline.saturating_duration_since(Instant::now()) {
             Duration::ZERO => Err(io::ErrorKind::TimedOut.into()),
-            left => Ok(Some(left)),
+            remaining => Ok(Some(remaining)),
         }
     }
 }
 
-impl Read for Timed<'_> {
+impl Read for DeadlineStream<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         self.stream.set_read_timeout(self.remaining()?)?;
         (&*self.stream).read(buf)
     }
 }
 
-impl Write for Timed<'_> {
+impl Write for DeadlineStream<'_> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         self.stream.set_write_timeout(self.remaining()?)?;
         (&*self.stream).write(buf)
@@ -510,33 +546,33 @@ impl Write for Timed<'_> {
     }
 }
 
-// The two messages in the clear that open a connection.
+// The two plaintext greetings that open a connection.
 //
-// Both have one size and one layout in every version of the protocol, so that two programs that
-// cannot talk can still say why.
+// Their size and layout are the same in every protocol version, so that incompatible builds can
+// still report the reason.
 
-/// First bytes of what a connector sends.
-const CONNECTOR: [u8; 8] = *b"UNDSTDYc";
-/// First bytes of what an acceptor answers.
-const ACCEPTOR: [u8; 8] = *b"UNDSTDYa";
+/// The magic at the start of the connector's greeting.
+const CONNECTOR_MAGIC: [u8; 8] = *b"UNDSTDYc";
+/// The magic at the start of the acceptor's greeting.
+const ACCEPTOR_MAGIC: [u8; 8] = *b"UNDSTDYa";
 
 /// `mode`: frames are not protected.
-const INSECURE: u8 = 0;
-/// `mode`: keys are needed.
-const KEYED: u8 = 1;
+const MODE_INSECURE: u8 = 0;
+/// `mode`: a key is required.
+const MODE_KEYED: u8 = 1;
 
-/// `verdict` of the acceptor: go on.
-const PROCEED: u8 = 0;
-/// The version ranges do not meet.
-const VERSION: u8 = 1;
-/// One end has keys, the other runs without.
-const MODE: u8 = 2;
-/// The acceptor does not have the key.
-const KEY: u8 = 3;
-/// The channel is none the acceptor knows.
-const CHANNEL: u8 = 4;
+/// `status`: the acceptor continues the handshake.
+const STATUS_OK: u8 = 0;
+/// `status`: the version ranges do not overlap.
+const STATUS_BAD_VERSION: u8 = 1;
+/// `status`: only one side uses a key.
+const STATUS_BAD_MODE: u8 = 2;
+/// `status`: the acceptor does not have the key.
+const STATUS_BAD_KEY: u8 = 3;
+/// `status`: the acceptor does not support the channel.
+const STATUS_BAD_CHANNEL: u8 = 4;
 
-/// What either end says first.
+/// The first message of each side.
 #[derive(
     Clone,
     Copy,
@@ -553,49 +589,49 @@ const CHANNEL: u8 = 4;
 #[repr(C)]
 struct Greeting {
     pub magic: [u8; 8],
-    /// Oldest and newest protocol version the sender speaks.
+    /// The oldest and newest protocol versions that the sender supports.
     pub oldest: U16,
     pub newest: U16,
-    /// `INSECURE` or `KEYED`, the sender's own.
+    /// The sender's mode: `MODE_INSECURE` or `MODE_KEYED`.
     pub mode: u8,
     pub channel: u8,
-    /// 0 from a connector.
-    pub verdict: u8,
+    /// The acceptor's status code. A connector sends 0.
+    pub status: u8,
     pub reserved: u8,
-    /// The key the connector chose.
+    /// The ID of the key that the connector chose.
     pub key_id: [u8; 16],
-    /// Ephemeral X25519 key of the sender; random bytes without keys.
+    /// The sender's ephemeral X25519 public key, or random bytes in insecure mode.
     pub public: [u8; 32],
 }
 
-/// Size of a greeting on the wire.
-const SIZE: usize = 64;
-const _: () = assert!(size_of::<Greeting>() == SIZE);
+/// The size of a greeting on the wire.
+const GREETING_LEN: usize = 64;
+const _: () = assert!(size_of::<Greeting>() == GREETING_LEN);
 
-/// Versions a program speaks.
+/// An inclusive range of supported protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Versions {
+struct VersionRange {
     pub oldest: u16,
     pub newest: u16,
 }
 
-impl Versions {
-    /// What the sender of a greeting speaks.
+impl VersionRange {
+    /// Returns the range advertised in `greeting`.
     pub fn of(greeting: &Greeting) -> Self {
-        Versions {
+        VersionRange {
             oldest: greeting.oldest.get(),
             newest: greeting.newest.get(),
         }
     }
 
-    /// The newest version both speak.
-    pub fn common(self, other: Versions) -> Option<u16> {
+    /// Returns the newest version in both ranges, if any.
+    pub fn common(self, other: VersionRange) -> Option<u16> {
         let newest = self.newest.min(other.newest);
         (newest >= self.oldest.max(other.oldest)).then_some(newest)
     }
 }
 
-impl std::fmt::Display for Versions {
+impl std::fmt::Display for VersionRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.oldest == self.newest {
             write!(f, "{}", self.newest)
@@ -605,54 +641,56 @@ impl std::fmt::Display for Versions {
     }
 }
 
-// From a shared key and an ephemeral agreement to the keys of one connection.
+// The key schedule, which derives a connection's keys from the shared key and the ephemeral
+// agreement.
 //
-// The shared key is the salt and the agreement the secret of one HKDF extraction, so both are
-// needed; every output is bound to both greetings and to who uses it for what.
+// One HKDF extraction uses the shared key as salt and the agreed secret as input, so both are
+// required. Every output is bound to both greetings, to the side that uses it and to its purpose.
 
-/// Which end of the connection.
+/// A side of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum Side {
     Connector,
     Acceptor,
 }
 
-impl End {
+impl Side {
     fn label(self) -> &'static [u8] {
         match self {
-            End::Connector => b"connector",
-            End::Acceptor => b"acceptor",
+            Side::Connector => b"connector",
+            Side::Acceptor => b"acceptor",
         }
     }
 }
 
-/// Our half of the agreement.
-struct Ephemeral {
-    /// `None` without keys.
+/// The local ephemeral key pair.
+struct EphemeralKey {
+    /// `None` in insecure mode.
     private: Option<EphemeralPrivateKey>,
     pub public: [u8; 32],
 }
 
-impl Ephemeral {
-    /// A fresh half; without keys only a random number, so that no two connections look alike.
+impl EphemeralKey {
+    /// Generates a key pair. In insecure mode, generates only a random value, which makes each
+    /// transcript unique.
     pub fn new(keyed: bool) -> Option<Self> {
         let mut public = [0; 32];
         if !keyed {
             rand::fill(&mut public).ok()?;
-            return Some(Ephemeral {
+            return Some(EphemeralKey {
                 private: None,
                 public,
             });
         }
         let private = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
         public.copy_from_slice(private.compute_public_key().ok()?.as_ref());
-        Some(Ephemeral {
+        Some(EphemeralKey {
             private: Some(private),
             public,
         })
     }
 
-    /// The secret both ends reach; `None` when the peer's half is no usable one.
+    /// Computes the shared secret. Returns `None` if the peer's public key is invalid.
     fn agree(self, peer: &[u8; 32]) -> Option<Zeroizing<[u8; 32]>> {
         let mut shared = Zeroizing::new([0; 32]);
         if let Some(private) = self.private {
@@ -671,17 +709,18 @@ impl Ephemeral {
     }
 }
 
-/// Everything one connection derives.
-struct Schedule {
+/// The key schedule of one connection.
+struct KeySchedule {
     prk: hkdf::Prk,
     transcript: digest::Digest,
 }
 
-impl Schedule {
-    /// `secret` is the shared key, zeros without one; `peer` the other end's half.
+impl KeySchedule {
+    /// Creates the schedule. `secret` is the shared key, or zeros in insecure mode, and `peer` is
+    /// the peer's ephemeral public key.
     pub fn new(
         secret: &[u8; 32],
-        ours: Ephemeral,
+        ours: EphemeralKey,
         peer: &[u8; 32],
         connector: &Greeting,
         acceptor: &Greeting,
@@ -691,27 +730,27 @@ impl Schedule {
         transcript.update(b"understudy handshake 1");
         transcript.update(connector.as_bytes());
         transcript.update(acceptor.as_bytes());
-        Some(Schedule {
+        Some(KeySchedule {
             prk: hkdf::Salt::new(hkdf::HKDF_SHA256, secret).extract(shared.as_ref()),
             transcript: transcript.finish(),
         })
     }
 
-    /// What only an end that has the key can say.
-    pub fn proof(&self, end: End) -> Zeroizing<[u8; 32]> {
+    /// Returns the value with which `end` proves that it holds the key.
+    pub fn proof(&self, end: Side) -> Zeroizing<[u8; 32]> {
         expand(
             &self.prk,
             &[b"understudy proof ", end.label(), self.transcript.as_ref()],
         )
     }
 
-    /// Whether `said` is the proof of `end`.
-    pub fn proves(&self, end: End, said: &[u8; 32]) -> bool {
-        constant_time::verify_slices_are_equal(self.proof(end).as_ref(), said).is_ok()
+    /// Returns true if `received` is the proof of `end`. The comparison takes constant time.
+    pub fn verify_proof(&self, end: Side, received: &[u8; 32]) -> bool {
+        constant_time::verify_slices_are_equal(self.proof(end).as_ref(), received).is_ok()
     }
 
-    /// What the frames that `end` sends are sealed with.
-    pub fn frames(&self, end: End, channel: u8) -> Zeroizing<[u8; 32]> {
+    /// Returns the secret for the frames that `end` sends on `channel`.
+    pub fn frame_secret(&self, end: Side, channel: u8) -> Zeroizing<[u8; 32]> {
         expand(
             &self.prk,
             &[

@@ -1,8 +1,8 @@
-//! The keys that nodes of one pair share.
+//! The pre-shared keys of a pair of nodes.
 //!
-//! A key file is readable by its owner only, holds a version line and one key a line. The first
-//! key is used for new connections, all are accepted: a key is rotated by adding it at the end on
-//! both nodes, then moving it to the front, then removing the old one.
+//! A key file is readable only by its owner and contains a version line followed by one key per
+//! line. The first key is used for new connections, and all keys are accepted. To rotate a key,
+//! append the new one on both nodes, then move it to the front, then remove the old one.
 
 use crate::limits;
 use aws_lc_rs::rand;
@@ -14,30 +14,30 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// First line of a key file.
+/// The first line of a key file.
 const VERSION: &str = "understudy-keys 1";
-/// Permission bits that make a key file unacceptable.
-const OTHERS: u32 = 0o077;
+/// The group and other permission bits, none of which may be set on a key file.
+const FORBIDDEN_MODE_BITS: u32 = 0o077;
 
 /// How a connection is protected.
 #[derive(Clone, Debug)]
 pub enum Auth {
-    /// Framing only: anybody who reaches the port is believed.
+    /// No authentication or encryption. Any client that can reach the port is trusted.
     Insecure,
-    /// Both ends prove that they hold one of these.
+    /// Both sides prove that they hold one of these keys.
     Keys(KeyRing),
 }
 
-/// A secret and the public name it is chosen by.
+/// A secret and its public ID.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key {
-    /// Travels in the clear.
+    /// The key's ID, which is sent in plaintext.
     pub id: [u8; 16],
     secret: Zeroizing<[u8; 32]>,
 }
 
 impl Key {
-    /// A key from its parts.
+    /// Creates a key from its ID and secret.
     pub fn new(id: [u8; 16], secret: [u8; 32]) -> Self {
         Key {
             id,
@@ -45,7 +45,7 @@ impl Key {
         }
     }
 
-    /// A new random key.
+    /// Generates a random key.
     pub fn generate() -> Result<Self, KeyError> {
         let mut key = Key {
             id: [0; 16],
@@ -56,7 +56,7 @@ impl Key {
         Ok(key)
     }
 
-    /// A secret of its own for `purpose`, the same wherever this key is.
+    /// Derives an independent secret for `purpose`. Every node with this key derives the same one.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, self.secret.as_ref())
     }
@@ -72,7 +72,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// Why there are no keys.
+/// An error while creating or loading a key file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     #[error("{}: cannot {what} the key file: {source}", .path.display())]
@@ -81,13 +81,13 @@ pub enum KeyError {
         what: &'static str,
         source: io::Error,
     },
-    #[error("{}: a key file is there already: remove it first, or choose another name", .0.display())]
+    #[error("{}: the key file already exists; remove it first, or choose another name", .0.display())]
     Exists(PathBuf),
-    #[error("{}: not a regular file: expected a key file made by `understudy keygen`", .0.display())]
-    Kind(PathBuf),
-    #[error("{}: mode {mode:04o} lets others use the key: expected 0600 (chmod 600 {})", .path.display(), .path.display())]
+    #[error("{}: not a regular file: expected a key file created by `understudy keygen`", .0.display())]
+    NotAFile(PathBuf),
+    #[error("{}: mode {mode:04o} lets other users access the key: expected 0600 (chmod 600 {})", .path.display(), .path.display())]
     Mode { path: PathBuf, mode: u32 },
-    #[error("{}: {size} bytes is no key file: expected at most {}", .path.display(), limits::KEY_FILE)]
+    #[error("{}: too large for a key file ({size} bytes): expected at most {}", .path.display(), limits::MAX_KEY_FILE_BYTES)]
     Size { path: PathBuf, size: u64 },
     #[error("{}:{line}: {found}: expected {expected}", .path.display())]
     Line {
@@ -96,25 +96,26 @@ pub enum KeyError {
         found: &'static str,
         expected: String,
     },
-    #[error("the system gave no random bytes")]
+    #[error("the system's random number generator failed")]
     Random,
 }
 
-/// One to `limits::KEYS` keys, the first for new connections.
+/// A list of 1 to [`limits::MAX_KEYS`] keys. The first is used for new connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRing(Arc<[Key]>);
 
 impl KeyRing {
-    /// The keys in order; `None` without any, with too many, or when two share an id.
+    /// Creates a key ring. Returns `None` if there are no keys, too many keys, or duplicate IDs.
     pub fn new(keys: Vec<Key>) -> Option<Self> {
         let distinct = keys
             .iter()
             .enumerate()
             .all(|(i, k)| keys[..i].iter().all(|other| other.id != k.id));
-        ((1..=limits::KEYS).contains(&keys.len()) && distinct).then(|| KeyRing(keys.into()))
+        ((1..=limits::MAX_KEYS).contains(&keys.len()) && distinct).then(|| KeyRing(keys.into()))
     }
 
-    /// All keys of several files, each id once: for who serves many clusters. `None` without any, or when two share an id.
+    /// Merges several key rings, for a service that serves many clusters. Returns `None` if there
+    /// are no keys or if IDs are duplicated.
     pub fn union<'a>(rings: impl IntoIterator<Item = &'a KeyRing>) -> Option<Self> {
         let keys: Vec<Key> = rings.into_iter().flat_map(KeyRing::iter).cloned().collect();
         let mut ids: Vec<[u8; 16]> = keys.iter().map(|key| key.id).collect();
@@ -123,25 +124,25 @@ impl KeyRing {
             .then(|| KeyRing(keys.into()))
     }
 
-    /// The key for new connections.
+    /// Returns the key for new connections.
     pub fn first(&self) -> &Key {
         &self.0[0]
     }
 
-    /// The key of this id.
+    /// Returns the key with the given ID.
     pub fn find(&self, id: &[u8; 16]) -> Option<&Key> {
         self.0.iter().find(|k| k.id == *id)
     }
 
-    /// All keys in the order of the file.
+    /// Returns all keys in file order.
     pub fn iter(&self) -> impl Iterator<Item = &Key> {
         self.0.iter()
     }
 
-    /// Writes a new key file of mode 0600 with one random key; never replaces anything.
+    /// Creates a key file with mode 0600 and one random key. An existing file is never replaced.
     ///
     /// # Errors
-    /// `Exists` when something has that name. A file that could not be written whole is removed.
+    /// Returns [`KeyError::Exists`] if the path exists. A partially written file is removed.
     pub fn generate_file(path: &Path) -> Result<Self, KeyError> {
         let key = Key::generate()?;
         let text = Zeroizing::new(format!(
@@ -159,45 +160,50 @@ impl KeyRing {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
                 return Err(KeyError::Exists(path.into()));
             }
-            Err(e) => return Err(failed(path, "create")(e)),
+            Err(e) => return Err(io_error(path, "create")(e)),
         };
         let written = file
             .write_all(text.as_bytes())
             .and_then(|()| file.sync_all());
         if let Err(e) = written {
-            // Half a key file would only be found out when it is needed.
+            // A partial key file would not be noticed until it is needed.
             let _ = std::fs::remove_file(path);
-            return Err(failed(path, "write")(e));
+            return Err(io_error(path, "write")(e));
         }
         Ok(KeyRing([key].into()))
     }
 
-    /// Reads a key file; refuses one that others could have read or written.
+    /// Loads a key file.
     ///
     /// # Errors
-    /// Also when it cannot be read, is too large, or holds something else than keys.
+    /// Fails if the file is accessible to other users, unreadable, too large or malformed.
     pub fn load(path: &Path) -> Result<Self, KeyError> {
-        // Not blocking: a FIFO must be reported, not waited for.
+        // Open without blocking, so that a FIFO is reported instead of waited for.
         let nonblock = libc::O_NONBLOCK;
         let file = OpenOptions::new()
             .read(true)
             .custom_flags(nonblock)
             .open(path)
-            .map_err(failed(path, "open"))?;
-        check(&file, path)?;
-        let mut text = Zeroizing::new(String::with_capacity(limits::KEY_FILE as usize + 1));
-        match file.take(limits::KEY_FILE + 1).read_to_string(&mut text) {
-            Ok(size) if size as u64 > limits::KEY_FILE => Err(KeyError::Size {
+            .map_err(io_error(path, "open"))?;
+        check_metadata(&file, path)?;
+        let mut text = Zeroizing::new(String::with_capacity(
+            limits::MAX_KEY_FILE_BYTES as usize + 1,
+        ));
+        match file
+            .take(limits::MAX_KEY_FILE_BYTES + 1)
+            .read_to_string(&mut text)
+        {
+            Ok(size) if size as u64 > limits::MAX_KEY_FILE_BYTES => Err(KeyError::Size {
                 path: path.into(),
                 size: size as u64,
             }),
             Ok(_) => parse(&text, path),
-            Err(e) => Err(failed(path, "read")(e)),
+            Err(e) => Err(io_error(path, "read")(e)),
         }
     }
 }
 
-fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> KeyError {
+fn io_error(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> KeyError {
     move |source| KeyError::Io {
         path: path.into(),
         what,
@@ -205,18 +211,18 @@ fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> KeyError
     }
 }
 
-fn check(file: &File, path: &Path) -> Result<(), KeyError> {
-    let metadata = file.metadata().map_err(failed(path, "examine"))?;
+fn check_metadata(file: &File, path: &Path) -> Result<(), KeyError> {
+    let metadata = file.metadata().map_err(io_error(path, "examine"))?;
     if !metadata.is_file() {
-        return Err(KeyError::Kind(path.into()));
+        return Err(KeyError::NotAFile(path.into()));
     }
-    if metadata.mode() & OTHERS != 0 {
+    if metadata.mode() & FORBIDDEN_MODE_BITS != 0 {
         return Err(KeyError::Mode {
             path: path.into(),
             mode: metadata.mode() & 0o7777,
         });
     }
-    if metadata.len() > limits::KEY_FILE {
+    if metadata.len() > limits::MAX_KEY_FILE_BYTES {
         return Err(KeyError::Size {
             path: path.into(),
             size: metadata.len(),
@@ -226,7 +232,7 @@ fn check(file: &File, path: &Path) -> Result<(), KeyError> {
 }
 
 fn parse(text: &str, path: &Path) -> Result<KeyRing, KeyError> {
-    let wrong = |line: usize, found, expected: &str| KeyError::Line {
+    let line_error = |line: usize, found, expected: &str| KeyError::Line {
         path: path.into(),
         line,
         found,
@@ -241,9 +247,9 @@ fn parse(text: &str, path: &Path) -> Result<KeyRing, KeyError> {
         Some((_, VERSION)) => {}
         first => {
             let line = first.map_or(1, |(line, _)| line);
-            return Err(wrong(
+            return Err(line_error(
                 line,
-                "no version this program knows",
+                "missing or unsupported version",
                 &format!("`{VERSION}`"),
             ));
         }
@@ -253,39 +259,39 @@ fn parse(text: &str, path: &Path) -> Result<KeyRing, KeyError> {
     for (line, text) in lines {
         last = line;
         let key = parse_key(text).ok_or_else(|| {
-            wrong(
+            line_error(
                 line,
-                "not a key",
-                "an id of 32 hexadecimal digits, a blank, a secret of 64 hexadecimal digits",
+                "invalid key",
+                "an ID of 32 hexadecimal digits, a space, and a secret of 64 hexadecimal digits",
             )
         })?;
         if keys.iter().any(|k| k.id == key.id) {
-            return Err(wrong(line, "an id for the second time", "every id once"));
+            return Err(line_error(line, "duplicate key ID", "unique IDs"));
         }
-        if keys.len() == limits::KEYS {
-            return Err(wrong(
+        if keys.len() == limits::MAX_KEYS {
+            return Err(line_error(
                 line,
                 "too many keys",
-                &format!("at most {}", limits::KEYS),
+                &format!("at most {}", limits::MAX_KEYS),
             ));
         }
         keys.push(key);
     }
-    KeyRing::new(keys).ok_or_else(|| wrong(last, "no key", "a line with an id and a secret"))
+    KeyRing::new(keys).ok_or_else(|| line_error(last, "no key", "a line with an ID and a secret"))
 }
 
 fn parse_key(line: &str) -> Option<Key> {
-    let mut words = line.split_ascii_whitespace();
+    let mut fields = line.split_ascii_whitespace();
     let mut key = Key {
         id: [0; 16],
         secret: Zeroizing::new([0; 32]),
     };
-    unhex(words.next()?, &mut key.id)?;
-    unhex(words.next()?, key.secret.as_mut())?;
-    words.next().is_none().then_some(key)
+    decode_hex(fields.next()?, &mut key.id)?;
+    decode_hex(fields.next()?, key.secret.as_mut())?;
+    fields.next().is_none().then_some(key)
 }
 
-fn unhex(text: &str, out: &mut [u8]) -> Option<()> {
+fn decode_hex(text: &str, out: &mut [u8]) -> Option<()> {
     if text.len() != 2 * out.len() {
         return None;
     }
@@ -296,7 +302,7 @@ fn unhex(text: &str, out: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// Bytes as hexadecimal digits.
+/// Formats bytes as hexadecimal digits.
 pub(super) struct Hex<'a>(pub &'a [u8]);
 
 impl fmt::Display for Hex<'_> {
@@ -319,19 +325,19 @@ mod tests {
         (dir, path)
     }
 
-    fn complaint(text: &str) -> String {
+    fn load_error(text: &str) -> String {
         let (_dir, path) = file(text);
-        let told = KeyRing::load(&path).expect_err("refused").to_string();
-        told.replace(&format!("{}", path.display()), "F")
+        let message = KeyRing::load(&path).expect_err("refused").to_string();
+        message.replace(&format!("{}", path.display()), "F")
     }
 
     #[test]
-    fn a_generated_file_is_private_loads_and_stays() {
+    fn generated_file_is_private_and_never_overwritten() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("pair.key");
-        let made = KeyRing::generate_file(&path).expect("made");
+        let generated = KeyRing::generate_file(&path).expect("made");
         assert_eq!(path.metadata().expect("there").mode() & 0o7777, 0o600);
-        assert_eq!(KeyRing::load(&path).expect("loads"), made);
+        assert_eq!(KeyRing::load(&path).expect("loads"), generated);
         let before = read_to_string(&path).expect("text");
         assert!(matches!(
             KeyRing::generate_file(&path),
@@ -347,20 +353,20 @@ mod tests {
     }
 
     #[test]
-    fn others_bits_are_refused_with_the_cure() {
+    fn permissive_mode_is_rejected_with_a_hint() {
         for mode in [0o640, 0o604, 0o620, 0o660, 0o644] {
             let (_dir, path) = file("irrelevant");
             set_permissions(&path, Permissions::from_mode(mode)).expect("mode");
-            let told = KeyRing::load(&path).expect_err("refused").to_string();
+            let message = KeyRing::load(&path).expect_err("refused").to_string();
             assert!(
-                told.contains(&format!("{mode:04o}")) && told.contains("chmod 600"),
-                "{told}"
+                message.contains(&format!("{mode:04o}")) && message.contains("chmod 600"),
+                "{message}"
             );
         }
     }
 
     #[test]
-    fn order_comments_and_blank_lines() {
+    fn parser_keeps_order_and_skips_comments() {
         let (a, b) = ("0a".repeat(16), "0B".repeat(16));
         let text = format!(
             "# ours\n{VERSION}\n\n{a} {}\n  # old\n {b}\t{}\n",
@@ -379,14 +385,13 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_line_and_what_was_expected() {
+    fn parse_errors_name_line_and_expectation() {
         let key = format!("{} {}", "0a".repeat(16), "01".repeat(32));
-        assert!(complaint("").starts_with("F:1: no version"));
-        assert!(complaint("understudy-keys 2\n").contains("expected `understudy-keys 1`"));
-        assert!(complaint(&format!("{VERSION}\n")).starts_with("F:1: no key"));
+        assert!(load_error("").starts_with("F:1: missing or unsupported version"));
+        assert!(load_error("understudy-keys 2\n").contains("expected `understudy-keys 1`"));
+        assert!(load_error(&format!("{VERSION}\n")).starts_with("F:1: no key"));
         assert!(
-            complaint(&format!("{VERSION}\n{key}\n{key}\n"))
-                .starts_with("F:3: an id for the second time")
+            load_error(&format!("{VERSION}\n{key}\n{key}\n")).starts_with("F:3: duplicate key ID")
         );
         let short = &key[..key.len() - 1];
         for bad in [
@@ -397,36 +402,43 @@ mod tests {
             &key.replace("01", "é"),
         ] {
             assert!(
-                complaint(&format!("{VERSION}\n#\n{bad}\n"))
-                    .starts_with("F:3: not a key: expected an id"),
+                load_error(&format!("{VERSION}\n#\n{bad}\n"))
+                    .starts_with("F:3: invalid key: expected an ID"),
                 "{bad}"
             );
         }
-        let many: String = (0..=limits::KEYS)
+        let many: String = (0..=limits::MAX_KEYS)
             .map(|i| format!("{i:032x} {}\n", "01".repeat(32)))
             .collect();
-        assert!(complaint(&format!("{VERSION}\n{many}")).contains("too many keys"));
+        assert!(load_error(&format!("{VERSION}\n{many}")).contains("too many keys"));
     }
 
     #[test]
-    fn what_is_no_key_file_is_refused() {
+    fn directories_missing_and_oversized_files_are_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert!(matches!(KeyRing::load(dir.path()), Err(KeyError::Kind(_))));
+        assert!(matches!(
+            KeyRing::load(dir.path()),
+            Err(KeyError::NotAFile(_))
+        ));
         let missing = KeyRing::load(&dir.path().join("none"))
             .expect_err("refused")
             .to_string();
         assert!(missing.contains("none: cannot open"), "{missing}");
-        assert!(complaint(&"#".repeat(limits::KEY_FILE as usize + 1)).contains("no key file"));
+        assert!(
+            load_error(&"#".repeat(limits::MAX_KEY_FILE_BYTES as usize + 1))
+                .contains("too large for a key file")
+        );
     }
 
     #[test]
     fn the_secret_is_never_printed() {
-        let auth =
-            Auth::Keys(KeyRing::new(vec![Key::new([0xab; 16], [0xcd; 32])]).expect("a ring"));
-        let told = format!("{auth:?}");
+        let auth = Auth::Keys(
+            KeyRing::new(vec![Key::new([0xab; 16], [0xcd; 32])]).expect("a valid key ring"),
+        );
+        let message = format!("{auth:?}");
         assert!(
-            told.contains("abab") && !told.contains("cdcd") && !told.contains("205"),
-            "{told}"
+            message.contains("abab") && !message.contains("cdcd") && !message.contains("205"),
+            "{message}"
         );
     }
 }

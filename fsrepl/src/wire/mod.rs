@@ -1,9 +1,9 @@
-//! What travels between nodes: keys, handshake, sealed frames.
+//! The secure channel between nodes: keys, handshake and sealed frames.
 //!
-//! `handshake` turns a fresh TCP stream and a shared key into a `frame::Sealer` and a
-//! `frame::Opener`; `frame::FrameReader` finds and opens the frames in what a socket delivers. What the frames
-//! mean is decided elsewhere: this layer knows lengths, keys and order, no operations.
-//! The bytes are written down in `docs/wire.md`.
+//! `handshake` turns a new TCP stream and a shared key into a `frame::Sealer` and a
+//! `frame::Opener`. `frame::FrameReader` splits the received bytes into frames and opens them. This
+//! layer handles lengths, keys and ordering, but does not interpret operations. The format is
+//! specified in `docs/wire.md`.
 
 pub mod datagram;
 pub mod frame;
@@ -14,60 +14,62 @@ pub mod keys;
 mod tests;
 
 pub use frame::{Frame, FrameReader, Header, Opener, Recv, Sealer};
-pub use handshake::{Channel, Established, HandshakeError, NAMELESS, WRITE_ORDER, accept, connect};
+pub use handshake::{
+    Channel, Established, HandshakeError, STAGING_VERSION, WRITE_ORDER_VERSION, accept, connect,
+};
 pub use keys::{Auth, Key, KeyError, KeyRing};
 use std::io;
 
-// What ends a connection.
+// Errors that end a connection.
 
-/// Why a frame cannot be sent or received.
+/// The reason why a frame cannot be sent or received.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// A length field that no frame can have.
+    /// The length field is out of range.
     #[error(
-        "the peer announced a frame of {length} bytes: between {least} and {most} are possible"
+        "the peer announced an invalid frame length of {length} bytes: it must be between {min} and {max}"
     )]
-    Length {
+    InvalidLength {
         length: usize,
-        least: usize,
-        most: usize,
+        min: usize,
+        max: usize,
     },
-    /// Tampered, replayed, reordered, or sealed with another key.
+    /// The frame was modified, replayed, reordered, or sealed with a different key.
     #[error("a frame failed authentication: altered, replayed or out of order")]
-    Forged,
-    /// The header's lengths do not add up to the frame's.
-    #[error("a frame's parts do not add up: body {body}, payload {payload}, together {together}")]
-    Parts {
+    AuthenticationFailed,
+    /// The lengths in the header do not add up to the frame's length.
+    #[error("inconsistent lengths in a frame: body {body}, payload {payload}, total {total}")]
+    LengthMismatch {
         body: usize,
         payload: usize,
-        together: usize,
+        total: usize,
     },
-    /// The caller wants to send more than one frame may hold.
-    #[error("too long for one frame: {what} of {length} bytes, at most {most}")]
+    /// The data to send exceeds the size limit of one frame.
+    #[error("too long for one frame: {part} of {length} bytes, the limit is {max}")]
     TooLong {
-        what: &'static str,
+        part: &'static str,
         length: usize,
-        most: usize,
+        max: usize,
     },
-    /// Frame numbers are used up; a nonce must never be used twice.
-    #[error("this connection has used up its frame numbers: connect again")]
+    /// The frame counter is exhausted, and a nonce must never be reused.
+    #[error("the frame counter of this connection is exhausted: reconnect")]
     Exhausted,
     /// The stream ended between two frames.
     #[error("the peer closed the connection")]
     Closed,
     /// The stream ended inside a frame.
-    #[error("the connection ended inside a frame")]
+    #[error("the connection closed in the middle of a frame")]
     Truncated,
-    /// An earlier error already ended this connection.
-    #[error("this connection failed earlier: connect again")]
+    /// An earlier error has already ended this connection.
+    #[error("this connection has already failed: reconnect")]
     Failed,
-    /// The socket's own error.
+    /// A socket error.
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
 }
 
 impl WireError {
-    /// True for "nothing there yet" of a socket with a timeout: the connection is still good.
+    /// Returns true if a socket operation timed out. The connection is still usable.
     pub fn is_timeout(&self) -> bool {
         matches!(self, WireError::Io(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut))
     }

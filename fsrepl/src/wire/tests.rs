@@ -1,7 +1,9 @@
-//! Frames and the reader: what must come back, and what must not come through.
+//! Tests that valid frames round-trip and that invalid ones are rejected.
 
 use super::WireError;
-use super::frame::{FrameReader, HEADER, Header, LENGTH, MOST, Opener, Recv, Sealer, TAG};
+use super::frame::{
+    FrameReader, HEADER_LEN, Header, LENGTH_LEN, MAX_FRAME_LEN, Opener, Recv, Sealer, TAG_LEN,
+};
 use crate::limits;
 use proptest::prelude::*;
 use std::cell::RefCell;
@@ -14,7 +16,7 @@ fn pair() -> (Sealer, Opener) {
     (Sealer::new(secret()), Opener::new(secret()))
 }
 
-/// Delivers the given chunks, one a call at most, then ends the stream.
+/// Delivers at most one of the given chunks per call, and then ends the stream.
 struct Chunks(RefCell<VecDeque<Vec<u8>>>);
 
 impl Chunks {
@@ -32,7 +34,7 @@ impl Recv for Chunks {
             return Ok(0);
         };
         let n = chunk.len().min(buf.len());
-        assert!(n > 0, "a receive without room");
+        assert!(n > 0, "recv was called with an empty buffer");
         buf[..n].copy_from_slice(&chunk[..n]);
         if n < chunk.len() {
             chunks.push_front(chunk.split_off(n));
@@ -41,30 +43,35 @@ impl Recv for Chunks {
     }
 }
 
-type Owned = (u64, Vec<u8>, Vec<u8>);
+type OwnedFrame = (u64, Vec<u8>, Vec<u8>);
 
-fn sealed(sealer: &mut Sealer, frames: &[Owned]) -> Vec<u8> {
+fn seal_all(sealer: &mut Sealer, frames: &[OwnedFrame]) -> Vec<u8> {
     let mut out = Vec::new();
     for (seq, body, payload) in frames {
         sealer
-            .seal(&mut Header::new(3).order(*seq, 0), body, payload, &mut out)
+            .seal(
+                &mut Header::new(3).with_sequence(*seq, 0),
+                body,
+                payload,
+                &mut out,
+            )
             .expect("fits");
     }
     out
 }
 
-/// Everything that comes out before the stream ends, and how it ends.
-fn drain<R: Recv>(reader: &mut FrameReader<R>) -> (Vec<Owned>, WireError) {
+/// Reads frames until an error occurs, and returns the frames and the error.
+fn drain<R: Recv>(reader: &mut FrameReader<R>) -> (Vec<OwnedFrame>, WireError) {
     let mut frames = Vec::new();
     loop {
         loop {
-            let announced = reader.has_frame();
+            let had_frame = reader.has_frame();
             match reader.next() {
                 Ok(Some(f)) => {
                     frames.push((f.header.seq.get(), f.body.to_vec(), f.payload.to_vec()))
                 }
                 Ok(None) => {
-                    assert!(!announced);
+                    assert!(!had_frame);
                     break;
                 }
                 Err(e) => return (frames, e),
@@ -76,11 +83,11 @@ fn drain<R: Recv>(reader: &mut FrameReader<R>) -> (Vec<Owned>, WireError) {
     }
 }
 
-fn through(bytes: Vec<u8>, opener: Opener) -> (Vec<Owned>, WireError) {
+fn read_all(bytes: Vec<u8>, opener: Opener) -> (Vec<OwnedFrame>, WireError) {
     drain(&mut FrameReader::new(Chunks::new([bytes]), opener))
 }
 
-fn three() -> Vec<Owned> {
+fn sample_frames() -> Vec<OwnedFrame> {
     vec![
         (1, vec![], vec![1; 100]),
         (2, vec![2; 50], vec![]),
@@ -92,8 +99,8 @@ fn three() -> Vec<Owned> {
 fn a_frame_has_the_documented_shape() {
     let (mut sealer, mut opener) = pair();
     let mut header = Header::new(9)
-        .order(5, 4)
-        .at(77, 1 << 40)
+        .with_sequence(5, 4)
+        .with_object(77, 1 << 40)
         .mtime(-1, 999)
         .flags(1)
         .aux(6, 8);
@@ -102,14 +109,17 @@ fn a_frame_has_the_documented_shape() {
         .seal(&mut header, b"body", b"payload", &mut out)
         .expect("fits");
     let frame = &mut out[6..];
-    assert_eq!(frame.len(), LENGTH + HEADER + 4 + 7 + TAG);
+    assert_eq!(frame.len(), LENGTH_LEN + HEADER_LEN + 4 + 7 + TAG_LEN);
     let field = *frame.first_chunk().expect("a length");
-    assert_eq!(u32::from_le_bytes(field) as usize, HEADER + 4 + 7 + TAG);
+    assert_eq!(
+        u32::from_le_bytes(field) as usize,
+        HEADER_LEN + 4 + 7 + TAG_LEN
+    );
     assert!(
         !frame.windows(7).any(|w| w == b"payload"),
-        "sent in the clear"
+        "the payload was sent in plaintext"
     );
-    let opened = opener.open(field, &mut frame[LENGTH..]).expect("opens");
+    let opened = opener.open(field, &mut frame[LENGTH_LEN..]).expect("opens");
     assert_eq!(
         (*opened.header, opened.body, opened.payload),
         (header, &b"body"[..], &b"payload"[..])
@@ -122,28 +132,28 @@ fn insecure_frames_have_the_same_shape_in_the_clear() {
     Sealer::insecure()
         .seal(&mut Header::new(1), b"", b"payload", &mut out)
         .expect("fits");
-    assert_eq!(out.len(), LENGTH + HEADER + 7 + TAG);
+    assert_eq!(out.len(), LENGTH_LEN + HEADER_LEN + 7 + TAG_LEN);
     assert_eq!(
-        &out[LENGTH + HEADER..],
+        &out[LENGTH_LEN + HEADER_LEN..],
         b"payload\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
     );
-    let (frames, end) = through(out, Opener::insecure());
+    let (frames, end) = read_all(out, Opener::insecure());
     assert_eq!(frames, [(0, vec![], b"payload".to_vec())]);
     assert!(matches!(end, WireError::Closed));
 }
 
 #[test]
-fn a_batch_comes_out_frame_by_frame() {
+fn batch_is_split_into_frames() {
     let (mut sealer, opener) = pair();
-    let (frames, end) = through(sealed(&mut sealer, &three()), opener);
-    assert_eq!(frames, three());
+    let (frames, end) = read_all(seal_all(&mut sealer, &sample_frames()), opener);
+    assert_eq!(frames, sample_frames());
     assert!(matches!(end, WireError::Closed));
 }
 
 #[test]
 fn sealing_into_capacity_allocates_nothing() {
     let (mut sealer, _) = pair();
-    let mut out = Vec::with_capacity(LENGTH + HEADER + 4096 + TAG);
+    let mut out = Vec::with_capacity(LENGTH_LEN + HEADER_LEN + 4096 + TAG_LEN);
     let at = out.as_ptr();
     sealer
         .seal(&mut Header::new(1), &[], &[0; 4096], &mut out)
@@ -152,14 +162,14 @@ fn sealing_into_capacity_allocates_nothing() {
 }
 
 #[test]
-fn the_largest_frame_goes_through_and_a_larger_one_is_refused_at_the_source() {
+fn largest_frame_round_trips_and_larger_is_rejected() {
     let (mut sealer, opener) = pair();
     let largest = vec![(
         1,
         vec![1; limits::FRAME_BODY],
         vec![2; limits::FRAME_PAYLOAD],
     )];
-    let mut out = sealed(&mut sealer, &largest);
+    let mut out = seal_all(&mut sealer, &largest);
     for (body, payload) in [(limits::FRAME_BODY + 1, 0), (0, limits::FRAME_PAYLOAD + 1)] {
         let before = out.len();
         let refused = sealer.seal(
@@ -170,27 +180,29 @@ fn the_largest_frame_goes_through_and_a_larger_one_is_refused_at_the_source() {
         );
         assert!(matches!(refused, Err(WireError::TooLong { .. })) && out.len() == before);
     }
-    out.extend(sealed(&mut sealer, &three()));
-    let (frames, _) = through(out, opener);
+    out.extend(seal_all(&mut sealer, &sample_frames()));
+    let (frames, _) = read_all(out, opener);
     assert_eq!(
         frames,
-        [largest, three()].concat(),
-        "a refused frame must not spend a number"
+        [largest, sample_frames()].concat(),
+        "a rejected frame must not consume a frame number"
     );
 }
 
 #[test]
 fn every_altered_byte_is_noticed() {
-    let frame = sealed(&mut pair().0, &[(1, vec![1; 10], vec![2; 10])]);
+    let frame = seal_all(&mut pair().0, &[(1, vec![1; 10], vec![2; 10])]);
     for at in 0..frame.len() {
         let mut altered = frame.clone();
         altered[at] ^= 0x40;
-        let (frames, end) = through(altered, pair().1);
+        let (frames, end) = read_all(altered, pair().1);
         assert!(frames.is_empty(), "byte {at}");
         assert!(
             matches!(
                 end,
-                WireError::Forged | WireError::Length { .. } | WireError::Truncated
+                WireError::AuthenticationFailed
+                    | WireError::InvalidLength { .. }
+                    | WireError::Truncated
             ),
             "byte {at}: {end}"
         );
@@ -200,24 +212,24 @@ fn every_altered_byte_is_noticed() {
 #[test]
 fn replayed_reordered_and_missing_frames_are_noticed() {
     let (mut sealer, _) = pair();
-    let [a, b, c] = [1, 2, 3].map(|seq| sealed(&mut sealer, &[(seq, vec![], vec![0; 8])]));
+    let [a, b, c] = [1, 2, 3].map(|seq| seal_all(&mut sealer, &[(seq, vec![], vec![0; 8])]));
     for (stream, good) in [
         ([&a, &a, &b], 1),
         ([&b, &a, &c], 0),
         ([&a, &c, &b], 1),
         ([&c, &c, &c], 0),
     ] {
-        let (frames, end) = through(stream.into_iter().flatten().copied().collect(), pair().1);
+        let (frames, end) = read_all(stream.into_iter().flatten().copied().collect(), pair().1);
         assert_eq!(frames.len(), good);
-        assert!(matches!(end, WireError::Forged), "{end}");
+        assert!(matches!(end, WireError::AuthenticationFailed), "{end}");
     }
 }
 
 #[test]
 fn a_stream_that_ends_inside_a_frame_is_truncated() {
-    let frame = sealed(&mut pair().0, &[(1, vec![], vec![0; 8])]);
+    let frame = seal_all(&mut pair().0, &[(1, vec![], vec![0; 8])]);
     for keep in 1..frame.len() {
-        let (frames, end) = through(frame[..keep].to_vec(), pair().1);
+        let (frames, end) = read_all(frame[..keep].to_vec(), pair().1);
         assert!(
             frames.is_empty() && matches!(end, WireError::Truncated),
             "{keep}: {end}"
@@ -226,24 +238,34 @@ fn a_stream_that_ends_inside_a_frame_is_truncated() {
 }
 
 #[test]
-fn after_a_violation_the_reader_refuses() {
+fn reader_stays_failed_after_a_protocol_error() {
     let (mut sealer, opener) = pair();
-    let mut bytes = sealed(&mut sealer, &three());
-    bytes[LENGTH] ^= 1;
+    let mut bytes = seal_all(&mut sealer, &sample_frames());
+    bytes[LENGTH_LEN] ^= 1;
     let mut reader = FrameReader::new(Chunks::new([bytes]), opener);
-    assert!(matches!(drain(&mut reader), (none, WireError::Forged) if none.is_empty()));
+    assert!(
+        matches!(drain(&mut reader), (none, WireError::AuthenticationFailed) if none.is_empty())
+    );
     assert!(matches!(reader.next(), Err(WireError::Failed)));
     assert!(matches!(reader.fill(), Err(WireError::Failed)));
 }
 
 #[test]
 fn hostile_lengths_are_refused_before_anything_is_allocated() {
-    for length in [0, 1, HEADER + TAG - 1, MOST + 1, u32::MAX as usize] {
+    for length in [
+        0,
+        1,
+        HEADER_LEN + TAG_LEN - 1,
+        MAX_FRAME_LEN + 1,
+        u32::MAX as usize,
+    ] {
         let mut reader = FrameReader::new(
             Chunks::new([(length as u32).to_le_bytes().to_vec()]),
             pair().1,
         );
-        assert!(matches!(drain(&mut reader).1, WireError::Length { length: l, .. } if l == length));
+        assert!(
+            matches!(drain(&mut reader).1, WireError::InvalidLength { length: l, .. } if l == length)
+        );
         assert_eq!(reader.capacity(), limits::RECEIVE_BUFFER);
     }
 }
@@ -262,46 +284,46 @@ fn lengths_inside_the_header_must_add_up() {
         Sealer::insecure()
             .seal(&mut Header::new(1), b"", b"12345678", &mut frame)
             .expect("fits");
-        frame[LENGTH + 4..LENGTH + 8].copy_from_slice(&body.to_le_bytes());
-        frame[LENGTH + 8..LENGTH + 12].copy_from_slice(&payload.to_le_bytes());
-        let (frames, end) = through(frame, Opener::insecure());
+        frame[LENGTH_LEN + 4..LENGTH_LEN + 8].copy_from_slice(&body.to_le_bytes());
+        frame[LENGTH_LEN + 8..LENGTH_LEN + 12].copy_from_slice(&payload.to_le_bytes());
+        let (frames, end) = read_all(frame, Opener::insecure());
         assert!(
-            frames.is_empty() && matches!(end, WireError::Parts { .. }),
+            frames.is_empty() && matches!(end, WireError::LengthMismatch { .. }),
             "{body} {payload}: {end}"
         );
     }
 }
 
 #[test]
-fn both_ends_move_to_the_next_key_together() {
+fn both_ends_rekey_at_the_same_frame() {
     let (mut sealer, mut opener) = pair();
     sealer.skip_to(limits::FRAMES_PER_KEY - 2);
     opener.skip_to(limits::FRAMES_PER_KEY - 2);
-    let (frames, end) = through(sealed(&mut sealer, &three()), opener);
-    assert_eq!(frames, three());
+    let (frames, end) = read_all(seal_all(&mut sealer, &sample_frames()), opener);
+    assert_eq!(frames, sample_frames());
     assert!(matches!(end, WireError::Closed));
 }
 
 #[test]
-fn the_next_key_is_another_one() {
-    // The same frame number, with and without having passed the change of keys.
+fn rekeying_changes_the_key() {
+    // Seal the same frame number with and without crossing the rekeying point.
     let number = limits::FRAMES_PER_KEY + 1;
     let end = |first: u64| {
         let (mut sealer, mut opener) = pair();
         sealer.skip_to(first);
         let mut frame = Vec::new();
         for _ in first..=number {
-            frame = sealed(&mut sealer, &three()[..1]);
+            frame = seal_all(&mut sealer, &sample_frames()[..1]);
         }
         opener.skip_to(number);
-        through(frame, opener).1
+        read_all(frame, opener).1
     };
     assert!(matches!(end(number), WireError::Closed));
-    assert!(matches!(end(number - 1), WireError::Forged));
+    assert!(matches!(end(number - 1), WireError::AuthenticationFailed));
 }
 
 #[test]
-fn numbers_stop_before_they_wrap() {
+fn frame_numbers_never_wrap() {
     let (mut sealer, mut opener) = pair();
     sealer.skip_to(u64::MAX);
     opener.skip_to(u64::MAX);
@@ -311,7 +333,7 @@ fn numbers_stop_before_they_wrap() {
         Err(WireError::Exhausted)
     ));
     assert!(out.is_empty());
-    let mut sealed = [0; HEADER + TAG];
+    let mut sealed = [0; HEADER_LEN + TAG_LEN];
     assert!(matches!(
         opener.open((80u32).to_le_bytes(), &mut sealed),
         Err(WireError::Exhausted)
@@ -319,9 +341,9 @@ fn numbers_stop_before_they_wrap() {
 }
 
 #[test]
-fn a_timeout_leaves_the_reader_as_it_was() {
-    struct Late(RefCell<Vec<io::Result<Vec<u8>>>>);
-    impl Recv for Late {
+fn reader_is_usable_after_a_timeout() {
+    struct ScriptedRecv(RefCell<Vec<io::Result<Vec<u8>>>>);
+    impl Recv for ScriptedRecv {
         fn recv(&mut self, buf: &mut [u8]) -> io::Result<usize> {
             let bytes = self.0.borrow_mut().pop().unwrap_or(Ok(vec![]))?;
             buf[..bytes.len()].copy_from_slice(&bytes);
@@ -329,7 +351,7 @@ fn a_timeout_leaves_the_reader_as_it_was() {
         }
     }
     let (mut sealer, opener) = pair();
-    let bytes = sealed(&mut sealer, &three());
+    let bytes = seal_all(&mut sealer, &sample_frames());
     let (a, b) = bytes.split_at(120);
     let calls = vec![
         Ok(b.to_vec()),
@@ -337,25 +359,25 @@ fn a_timeout_leaves_the_reader_as_it_was() {
         Err(io::ErrorKind::Interrupted.into()),
         Ok(a.to_vec()),
     ];
-    let mut reader = FrameReader::new(Late(RefCell::new(calls)), opener);
-    let (none, late) = drain(&mut reader);
-    assert!(none.is_empty() && late.is_timeout(), "{late}");
-    assert_eq!(drain(&mut reader).0, three());
+    let mut reader = FrameReader::new(ScriptedRecv(RefCell::new(calls)), opener);
+    let (none, err) = drain(&mut reader);
+    assert!(none.is_empty() && err.is_timeout(), "{err}");
+    assert_eq!(drain(&mut reader).0, sample_frames());
 }
 
 #[test]
-fn a_full_buffer_asks_for_frames_to_be_taken() {
+fn fill_returns_zero_when_the_buffer_is_full() {
     let (mut sealer, opener) = pair();
-    let many: Vec<Owned> = (0..9).map(|i| (i, vec![], vec![0; 60_000])).collect();
-    let mut reader = FrameReader::new(Chunks::new([sealed(&mut sealer, &many)]), opener);
+    let many: Vec<OwnedFrame> = (0..9).map(|i| (i, vec![], vec![0; 60_000])).collect();
+    let mut reader = FrameReader::new(Chunks::new([seal_all(&mut sealer, &many)]), opener);
     while reader.fill().expect("reads") > 0 {}
     assert_eq!(reader.capacity(), limits::RECEIVE_BUFFER);
     assert_eq!(drain(&mut reader).0, many);
 }
 
-fn any_frames() -> impl Strategy<Value = Vec<Owned>> {
-    let bytes = |most: usize| {
-        prop_oneof![8 => 0..300usize, 1 => 0..=most]
+fn any_frames() -> impl Strategy<Value = Vec<OwnedFrame>> {
+    let bytes = |max: usize| {
+        prop_oneof![8 => 0..300usize, 1 => 0..=max]
             .prop_map(|n| (0..n).map(|i| i as u8).collect::<Vec<u8>>())
     };
     proptest::collection::vec(
@@ -372,13 +394,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn however_the_stream_is_cut_the_frames_are_the_same(
+    fn frames_are_independent_of_stream_segmentation(
         frames in any_frames(),
         cuts in proptest::collection::vec(1usize..5000, 1..40),
         insecure in any::<bool>(),
     ) {
         let (mut sealer, opener) = if insecure { (Sealer::insecure(), Opener::insecure()) } else { pair() };
-        let mut rest = sealed(&mut sealer, &frames);
+        let mut rest = seal_all(&mut sealer, &frames);
         let mut chunks = Vec::new();
         for cut in cuts.into_iter().cycle() {
             if rest.is_empty() { break }
@@ -393,9 +415,9 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_end_in_an_error_and_bounded_memory(
+    fn arbitrary_input_fails_with_bounded_memory(
         chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..2000), 0..20),
-        length in proptest::option::of(0u32..(MOST as u32 + 10)),
+        length in proptest::option::of(0u32..(MAX_FRAME_LEN as u32 + 10)),
         insecure in any::<bool>(),
     ) {
         let opener = if insecure { Opener::insecure() } else { pair().1 };
@@ -432,7 +454,7 @@ fn cost() {
                         .expect("fits");
                 }
                 let middle = std::time::Instant::now();
-                for frame in out.chunks_exact_mut(LENGTH + HEADER + size + TAG) {
+                for frame in out.chunks_exact_mut(LENGTH_LEN + HEADER_LEN + size + TAG_LEN) {
                     let (field, rest) = frame.split_first_chunk_mut().expect("a length");
                     std::hint::black_box(opener.open(*field, rest).expect("opens"));
                 }

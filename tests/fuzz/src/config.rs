@@ -3,11 +3,11 @@
 use crate::Target;
 use crate::input::{join, records};
 use crate::sandbox::Scratch;
-use cli::import::{self, Import, Site, Source, keepalived, safekit};
-use cli::unit::{self, Facts, Sign, Unit};
+use cli::import::{self, Import, ImportContext, Source, keepalived, safekit};
+use cli::unit::{self, Evidence, ServiceFacts, Unit};
 use cluster::config::push::{self, FileImage};
 use cluster::config::{self, Problem};
-use cluster::templates::{self, Rendered};
+use cluster::templates::{self, RenderedFile};
 use std::fs;
 use std::path::{Component, Path};
 
@@ -139,18 +139,18 @@ fn push_seeds() -> Vec<Vec<u8>> {
     vec![join(files.map(String::into_bytes))]
 }
 
-fn site() -> Site {
-    Site {
+fn site() -> ImportContext {
+    ImportContext {
         nodes: vec!["node1".into(), "node2".into()],
-        here: Some("node1".into()),
-        prefix: |_| Some(24),
-        is_there: |_| true,
+        local_node: Some("node1".into()),
+        prefix_of: |_| Some(24),
+        file_exists: |_| true,
         directories: Vec::new(),
     }
 }
 
 /// Checks that `module.toml` is well-formed and that all files stay in the module's directory.
-fn check_module(files: &[Rendered]) {
+fn check_module(files: &[RenderedFile]) {
     let text = str::from_utf8(&files[0].bytes).expect("module.toml is UTF-8");
     if let Err(err) = text.parse::<toml::Table>() {
         panic!("the generated module.toml is malformed: {err}\n{text}");
@@ -170,11 +170,11 @@ fn is_imported<E>(result: Result<Import, E>) -> bool {
 fn import_keepalived(input: &[u8]) -> bool {
     let records = records(input);
     let source = Source {
-        text: import::text(records[0].to_vec()),
+        text: import::decode_text(records[0].to_vec()),
         lines: Vec::new(),
     };
     let instance = records.get(1).map(|name| String::from_utf8_lossy(name));
-    is_imported(keepalived::module(
+    is_imported(keepalived::import_module(
         "keepalived.conf",
         source,
         instance.as_deref(),
@@ -195,21 +195,21 @@ fn keepalived_seeds() -> Vec<Vec<u8>> {
 /// The first record is `userconfig.xml` or `cluster.xml`. The others are the module's scripts.
 fn import_safekit(input: &[u8]) -> bool {
     let records = records(input);
-    let text = import::text(records[0].to_vec());
+    let text = import::decode_text(records[0].to_vec());
     let names = ["start_prim", "stop_prim", "start_both", "stop_both"];
-    let script = |(name, bytes): (&str, &&[u8])| Rendered {
+    let script = |(name, bytes): (&str, &&[u8])| RenderedFile {
         path: name.into(),
         bytes: bytes.to_vec(),
         executable: true,
     };
     let scripts = names.into_iter().zip(&records[1..]).map(script).collect();
-    is_imported(safekit::module(
+    is_imported(safekit::import_module(
         "userconfig.xml",
         &text,
         Some(scripts),
         Vec::new(),
         &site(),
-    )) | safekit::cluster("cluster.xml", &text).is_ok()
+    )) | safekit::import_cluster("cluster.xml", &text).is_ok()
 }
 
 fn safekit_seeds() -> Vec<Vec<u8>> {
@@ -226,14 +226,18 @@ fn safekit_seeds() -> Vec<Vec<u8>> {
 
 /// The input is the output of `systemctl show`.
 fn import_unit(input: &[u8]) -> bool {
-    let mut facts = Facts {
+    let mut facts = ServiceFacts {
         unit: Unit::parse(&String::from_utf8_lossy(input)),
-        ..Facts::default()
+        ..ServiceFacts::default()
     };
-    let declared = [facts.unit.state(), facts.unit.paths("ReadWritePaths")].concat();
-    for path in declared.iter().map(|path| facts.unit.outside(path)) {
+    let declared = [
+        facts.unit.state_directories(),
+        facts.unit.paths("ReadWritePaths"),
+    ]
+    .concat();
+    for path in declared.iter().map(|path| facts.unit.host_path(path)) {
         if unit::is_plain(&path) {
-            facts.signs.insert((path, Sign::Declared));
+            facts.evidence.insert((path, Evidence::Declared));
         }
     }
     let Ok(proposal) = unit::propose(&facts, None) else {
@@ -243,7 +247,7 @@ fn import_unit(input: &[u8]) -> bool {
     let Ok(mut files) = templates::render(template, &proposal.values) else {
         return false;
     };
-    files[0].bytes = proposal.complete(&files[0].bytes);
+    files[0].bytes = proposal.complete_module_file(&files[0].bytes);
     check_module(&files);
     true
 }

@@ -9,12 +9,12 @@ use crate::sockets::{self, TIMEOUT, deadline, intercept, interception, send_last
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::api::{self, console, setup};
 use cluster::invite::{self, Code, exchange};
-use cluster::login::{self, Role, Users, Who};
+use cluster::login::{self, AuthenticatedUser, Role, Users};
 use cluster::net::message::Preface;
-use cluster::net::secure::{MessageKind, Secure};
-use cluster::net::{Identity, Keys, Message};
+use cluster::net::secure::{MessageKind, SecureConnection};
+use cluster::net::{Message, NodeIdentity, SharedKeys};
 use cluster::quorum::witness::{Witness, WitnessRequest};
-use cluster::witness::{self, EtcdSettings, Question, WitnessClient};
+use cluster::witness::{self, EtcdSettings, WitnessClient, WitnessQuery};
 use cluster::{NodeId, config, daemon};
 use fsrepl::node::api as engine;
 use fsrepl::wire::{self, Auth, Channel, Header};
@@ -70,8 +70,9 @@ fn channel(input: &[u8]) -> bool {
             send_last(&peer, &wire);
         });
         let respond = |_: &[u8]| Ok(Vec::new());
-        let (mut secure, _) = Secure::accept(local, &auth, Channel::Control, deadline(), respond)
-            .expect("accept with the right key");
+        let (mut secure, _) =
+            SecureConnection::accept(local, &auth, Channel::Control, deadline(), respond)
+                .expect("accept with the right key");
         let mut received = Vec::new();
         while let Ok(message) = secure.recv(deadline()) {
             received.extend(message.bytes);
@@ -91,14 +92,14 @@ fn channel_seeds() -> Vec<Vec<u8>> {
 }
 
 fn messages(input: &[u8]) -> bool {
-    let response = Message::answer(input, |_| Message::Done);
+    let response = Message::respond(input, |_| Message::Done);
     Message::decode(&response).expect("every request gets a valid response");
     round_trip(input, |bytes| Message::decode(bytes).ok(), Message::encode).is_some()
-        | msgpack::<Identity>(input).is_some()
+        | msgpack::<NodeIdentity>(input).is_some()
 }
 
 fn message_seeds() -> Vec<Vec<u8>> {
-    let identity = Identity::node("demo", NodeId(0), "node1");
+    let identity = NodeIdentity::node("demo", NodeId(0), "node1");
     let messages = [
         json!({"Facts": {
             "version": 1, "program": "0.1.0", "config_digest": "00",
@@ -124,13 +125,13 @@ fn api_json(input: &[u8]) -> bool {
     }
     is_json::<api::Request>(input)
         | is_json::<api::status::ClusterStatus>(input)
-        | is_json::<daemon::Shown>(input)
+        | is_json::<daemon::PeerStatus>(input)
         | is_json::<engine::Request>(input)
-        | is_json::<engine::View>(input)
+        | is_json::<engine::EngineView>(input)
         | is_json::<engine::Status>(input)
         | serde_json::from_slice::<console::Credentials>(input).is_ok()
         | serde_json::from_slice::<console::NewUser>(input).is_ok()
-        | serde_json::from_slice::<console::ToModule>(input).is_ok()
+        | serde_json::from_slice::<console::ModuleCommandParams>(input).is_ok()
         | serde_json::from_slice::<setup::NewCluster>(input).is_ok()
         | is_json::<setup::NewModule>(input)
         | serde_json::from_slice::<setup::Join>(input).is_ok()
@@ -143,7 +144,7 @@ fn api_seeds() -> Vec<Vec<u8>> {
         json!({"verb": "engine", "args": {"module": "pg", "verb": "sync", "args": {}}}),
         json!({"verb": "config-unpack", "args": {"files": [{"path": "a", "mode": 420, "bytes": [1]}]}}),
         json!({"verb": "degrade", "args": {"from": ID}}),
-        json!({"facts": null, "snapshot": daemon::Snapshot::default()}),
+        json!({"facts": null, "snapshot": daemon::ModuleSnapshot::default()}),
         json!(api::status::ClusterStatus::default()),
         json!(engine::Status::default()),
         json!({"link": null, "name": "admin", "password": "password"}),
@@ -153,19 +154,19 @@ fn api_seeds() -> Vec<Vec<u8>> {
 
 /// The session cookie of the console. A modified cookie must not change the user or the role.
 fn session(input: &[u8]) -> bool {
-    let (keys, cookie) = (Keys::new(key_ring()), String::from_utf8_lossy(input));
-    login::who(&keys, &Users::default(), &cookie, UNIX_EPOCH)
-        .inspect(|who| assert!(who.name == "root" && who.role == Role::Viewer))
+    let (keys, cookie) = (SharedKeys::new(key_ring()), String::from_utf8_lossy(input));
+    login::verify_session(&keys, &Users::default(), &cookie, UNIX_EPOCH)
+        .inspect(|user| assert!(user.name == "root" && user.role == Role::Viewer))
         .is_some()
 }
 
 fn session_seeds() -> Vec<Vec<u8>> {
-    let who = Who {
+    let user = AuthenticatedUser {
         name: "root".into(),
         role: Role::Viewer,
     };
-    let keys = Keys::new(key_ring());
-    vec![login::session(&keys, &Users::default(), &who, UNIX_EPOCH).into_bytes()]
+    let keys = SharedKeys::new(key_ring());
+    vec![login::create_session(&keys, &Users::default(), &user, UNIX_EPOCH).into_bytes()]
 }
 
 /// Lets one witness handle a series of requests. Its state may change only when it reports that it
@@ -175,12 +176,12 @@ fn witness_messages(input: &[u8]) -> bool {
     let mut is_accepted = true;
     for record in records(input) {
         let reply = round_trip(record, witness::decode_reply, witness::encode_reply);
-        let Some(question) = round_trip(record, Question::decode, Question::encode) else {
+        let Some(query) = round_trip(record, WitnessQuery::decode, WitnessQuery::encode) else {
             is_accepted &= reply.is_some();
             continue;
         };
         let before = json!(witness);
-        let (reply, is_changed) = witness.handle(question.module, &question.request);
+        let (reply, is_changed) = witness.handle(query.module, &query.request);
         assert!(is_changed || json!(witness) == before);
         assert!(witness::decode_reply(&witness::encode_reply(&reply)).is_some());
     }
@@ -189,7 +190,7 @@ fn witness_messages(input: &[u8]) -> bool {
 
 fn witness_seeds() -> Vec<Vec<u8>> {
     let next = uuid::Uuid::from_bytes([8; 16]);
-    let questions = [
+    let queries = [
         json!({"Register": {
             "incarnation": ID, "version": 0, "generation": ID, "primary": 0, "in_sync": [0, 1],
         }}),
@@ -198,14 +199,14 @@ fn witness_seeds() -> Vec<Vec<u8>> {
         json!({"QueryMany": {"sets": [ID, next]}}),
         json!("Query"),
     ]
-    .map(|request| from_json::<Question>(json!([ID, request])));
+    .map(|request| from_json::<WitnessQuery>(json!([ID, request])));
     let mut witness = Witness::blank(ID);
-    let mut reply = |question: &Question| {
-        witness::encode_reply(&witness.handle(question.module, &question.request).0)
+    let mut reply = |query: &WitnessQuery| {
+        witness::encode_reply(&witness.handle(query.module, &query.request).0)
     };
     vec![
-        join(questions.iter().map(Question::encode)),
-        join(questions.iter().map(&mut reply)),
+        join(queries.iter().map(WitnessQuery::encode)),
+        join(queries.iter().map(&mut reply)),
     ]
 }
 
@@ -237,7 +238,9 @@ fn etcd(input: &[u8]) -> bool {
             }
         });
         // The server must be stopped even if the client panics.
-        let result = scope.spawn(|| client.ask(ID, &claim, TIMEOUT)).join();
+        let result = scope
+            .spawn(|| client.send_request(ID, &claim, TIMEOUT))
+            .join();
         is_done.store(true, SeqCst);
         let _ = TcpStream::connect(address);
         result.expect("the client does not panic").is_ok()
@@ -284,12 +287,12 @@ fn etcd_seeds() -> Vec<Vec<u8>> {
 /// The password-authenticated key exchange of an invitation.
 fn invite_exchange(input: &[u8]) -> bool {
     static CODE: LazyLock<Code> = LazyLock::new(|| "1234-5678".parse().expect("a valid code"));
-    static LOCK: LazyLock<exchange::Lock> =
-        LazyLock::new(|| exchange::Lock::of(&CODE).expect("register the code"));
+    static VERIFIER: LazyLock<exchange::CodeVerifier> =
+        LazyLock::new(|| exchange::CodeVerifier::new(&CODE).expect("register the code"));
     let Some((hello, is_admitted)) = intercept(
         input,
-        |stream| exchange::guest(stream, &CODE, deadline()).map(|(_, hello)| hello),
-        |stream| exchange::host(stream, &LOCK, || true, b"hello", deadline()).is_ok(),
+        |stream| exchange::connect(stream, &CODE, deadline()).map(|(_, hello)| hello),
+        |stream| exchange::accept(stream, &VERIFIER, || true, b"hello", deadline()).is_ok(),
     ) else {
         return false;
     };
@@ -306,20 +309,20 @@ fn exchange_seeds() -> Vec<Vec<u8>> {
 }
 
 fn invite_messages(input: &[u8]) -> bool {
-    msgpack::<invite::Inviting>(input).is_some()
+    msgpack::<invite::InviteHello>(input).is_some()
         | msgpack::<invite::JoinRequest>(input).is_some()
-        | msgpack::<invite::JoinAnswer>(input).is_some()
+        | msgpack::<invite::JoinResponse>(input).is_some()
 }
 
 fn invite_seeds() -> Vec<Vec<u8>> {
     let file = json!(["cluster.toml", 0o644, "schema = 1"]);
-    let inviting: invite::Inviting = from_json(json!(["demo", "node1", "node", ["10.0.0.1"]]));
+    let hello: invite::InviteHello = from_json(json!(["demo", "node1", "node", ["10.0.0.1"]]));
     let request: invite::JoinRequest = from_json(json!(["node2", "host", ["fd00::2"]]));
-    let answer: invite::JoinAnswer = from_json(json!({"Welcome": ["node2", [file], []]}));
+    let response: invite::JoinResponse = from_json(json!({"Welcome": ["node2", [file], []]}));
     [
-        rmp_serde::to_vec_named(&inviting),
+        rmp_serde::to_vec_named(&hello),
         rmp_serde::to_vec_named(&request),
-        rmp_serde::to_vec_named(&answer),
+        rmp_serde::to_vec_named(&response),
     ]
     .map(|seed| seed.expect("encode a message"))
     .into()

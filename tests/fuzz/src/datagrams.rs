@@ -1,16 +1,17 @@
-//! Datagrams and raw packets: heartbeats, farm beats, ARP, neighbour discovery and ICMP echoes.
+//! Datagrams and raw packets: cluster and farm heartbeats, ARP, neighbour discovery and ICMP
+//! echoes.
 
 use crate::Target;
 use crate::input::{ID, join, key_ring, records, round_trip};
 use cluster::NodeId;
-use cluster::heartbeat::{self, Peer, Profile};
-use cluster::net::beats::{Packet, Window};
+use cluster::heartbeat::{self, PeerMonitor, Profile};
+use cluster::net::heartbeats::{Packet, ReplayWindow};
 use fsrepl::wire::datagram::{DatagramOpener, DatagramSealer};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
-use vip::announce::{self, rival};
-use vip::farm::beat::Beat;
+use vip::announce::{self, conflict};
+use vip::farm::heartbeat::FarmHeartbeat;
 use vip::farm::membership::{Action, Membership};
 use vip::farm::settings::{Affinity, Protocol, Rule, Settings, VirtualAddress};
 
@@ -29,7 +30,7 @@ const STEP: Duration = Duration::from_millis(100);
 fn datagrams(input: &[u8]) -> bool {
     let sealer = DatagramSealer::new(&key_ring()).expect("create a sealer");
     let mut opener = DatagramOpener::new(key_ring());
-    let (mut window, mut seen) = (Window::default(), BTreeSet::new());
+    let (mut window, mut seen) = (ReplayWindow::default(), BTreeSet::new());
     for record in records(input) {
         let Ok(mut sealed) = sealer.seal(1, 0, record) else {
             return false;
@@ -42,7 +43,7 @@ fn datagrams(input: &[u8]) -> bool {
         assert_eq!(opener.open(0, &mut sealed), Ok((1, record)));
         if let Some(packet) = Packet::decode(record) {
             assert_eq!(packet.encode(), record);
-            let is_fresh = window.take(packet.epoch, packet.seq);
+            let is_fresh = window.accept(packet.epoch, packet.seq);
             assert!(
                 !is_fresh || seen.insert((packet.epoch, packet.seq)),
                 "a replayed packet was accepted"
@@ -62,18 +63,20 @@ fn datagram_seeds() -> Vec<Vec<u8>> {
     vec![join([1, 3, 2, 3, 200].map(|seq| packet(seq).encode()))]
 }
 
-fn peer(node: u16) -> Peer {
-    Peer::new(NodeId(node), 2, Profile::LAN, 1, ID, Duration::ZERO)
+fn peer(node: u16) -> PeerMonitor {
+    PeerMonitor::new(NodeId(node), 2, Profile::LAN, 1, ID, Duration::ZERO)
 }
 
 /// Feeds heartbeats to the failure detector, which must still produce valid ones of its own.
 fn heartbeats(input: &[u8]) -> bool {
-    let decode = |bytes: &[u8]| heartbeat::Beat::decode(bytes).ok();
+    let decode = |bytes: &[u8]| heartbeat::Heartbeat::decode(bytes).ok();
     let (mut peer, mut is_accepted) = (peer(1), true);
     for (record, step) in records(input).into_iter().zip(1..) {
-        let own = peer.beat(NodeId(0), 0, 0).expect("network 0 exists");
-        assert_eq!(decode(&own.encode()), Some(own));
-        match round_trip(record, decode, heartbeat::Beat::encode) {
+        let local = peer
+            .next_heartbeat(NodeId(0), 0, 0)
+            .expect("network 0 exists");
+        assert_eq!(decode(&local.encode()), Some(local));
+        match round_trip(record, decode, heartbeat::Heartbeat::encode) {
             Some(beat) => drop(peer.receive(&beat, STEP * step)),
             None => is_accepted = false,
         }
@@ -85,9 +88,13 @@ fn heartbeats(input: &[u8]) -> bool {
 fn heartbeat_seeds() -> Vec<Vec<u8>> {
     let (mut receiver, mut sender) = (peer(1), peer(0));
     vec![join((1..5).map(|step| {
-        let own = receiver.beat(NodeId(0), 0, 0).expect("network 0 exists");
-        sender.receive(&own, STEP * step);
-        let beat = sender.beat(NodeId(1), 0, 0).expect("network 0 exists");
+        let local = receiver
+            .next_heartbeat(NodeId(0), 0, 0)
+            .expect("network 0 exists");
+        sender.receive(&local, STEP * step);
+        let beat = sender
+            .next_heartbeat(NodeId(1), 0, 0)
+            .expect("network 0 exists");
         receiver.receive(&beat, STEP * step);
         beat.encode()
     }))]
@@ -108,33 +115,37 @@ fn farm_member(member: u8) -> Membership {
         port: 80,
         affinity: Affinity::ClientIp,
     });
-    let settings = settings.checked().expect("valid farm settings");
+    let settings = settings.validate().expect("valid farm settings");
     let macs = vec![[2, 0, 0, 0, 0, member]];
     let mut membership = Membership::new(settings, member, 1, macs, Duration::ZERO);
     membership.set_up(true, Duration::ZERO);
     membership
 }
 
-/// Advances a farm member and returns the beats that it sends.
-fn tick(member: &mut Membership, now: Duration) -> Vec<Beat> {
+/// Advances a farm member and returns the heartbeats that it sends.
+fn tick(member: &mut Membership, now: Duration) -> Vec<FarmHeartbeat> {
     let mut beats = Vec::new();
     for action in member.tick(now) {
         match action {
-            Action::Load(plan) => member.loaded(plan, now),
+            Action::Load(plan) => member.set_loaded(plan, now),
             Action::Send(beat) => beats.push(beat),
         }
     }
     beats
 }
 
-/// Feeds beats to a farm member, whose own beats must remain decodable.
+/// Feeds heartbeats to a farm member, whose own heartbeats must remain decodable.
 fn farm_beats(input: &[u8]) -> bool {
     let (mut member, mut is_accepted) = (farm_member(0), true);
     for (record, step) in records(input).into_iter().zip(1..) {
-        let beat = round_trip(record, |bytes| Beat::decode(bytes).ok(), Beat::encode);
-        is_accepted &= beat.is_some_and(|beat| member.hear(beat, STEP * step).is_ok());
-        for own in tick(&mut member, STEP * step) {
-            assert_eq!(Beat::decode(&own.encode()), Ok(own));
+        let beat = round_trip(
+            record,
+            |bytes| FarmHeartbeat::decode(bytes).ok(),
+            FarmHeartbeat::encode,
+        );
+        is_accepted &= beat.is_some_and(|beat| member.on_heartbeat(beat, STEP * step).is_ok());
+        for local in tick(&mut member, STEP * step) {
+            assert_eq!(FarmHeartbeat::decode(&local.encode()), Ok(local));
         }
     }
     is_accepted
@@ -146,10 +157,12 @@ fn farm_seeds() -> Vec<Vec<u8>> {
     for now in (1..40).map(|step| STEP * step) {
         for beat in tick(&mut sender, now) {
             beats.push(beat.encode());
-            receiver.hear(beat, now).expect("a genuine beat");
+            receiver
+                .on_heartbeat(beat, now)
+                .expect("a genuine heartbeat");
         }
         for beat in tick(&mut receiver, now) {
-            sender.hear(beat, now).expect("a genuine beat");
+            sender.on_heartbeat(beat, now).expect("a genuine heartbeat");
         }
     }
     vec![join(beats)]
@@ -159,13 +172,16 @@ fn farm_seeds() -> Vec<Vec<u8>> {
 fn neighbours(input: &[u8]) -> bool {
     let mut frame = input.to_vec();
     correct_icmpv6_checksum(&mut frame);
-    let Some(claim) = rival::claim(&frame) else {
+    let Some(claim) = conflict::parse_claim(&frame) else {
         return false;
     };
     assert!(!claim.ip.is_unspecified() && claim.mac.is_unicast());
-    assert_eq!(rival::rival(&frame, claim.ip, &[claim.mac]), None);
-    for announcement in announce::frames(claim.ip, claim.mac) {
-        assert_eq!(rival::claim(&announcement), Some(claim));
+    assert_eq!(
+        conflict::conflicting_mac(&frame, claim.ip, &[claim.mac]),
+        None
+    );
+    for announcement in announce::announcement_frames(claim.ip, claim.mac) {
+        assert_eq!(conflict::parse_claim(&announcement), Some(claim));
     }
     true
 }
@@ -190,9 +206,9 @@ fn correct_icmpv6_checksum(frame: &mut [u8]) -> Option<()> {
 fn neighbour_seeds() -> Vec<Vec<u8>> {
     let mac = [2, 0, 0, 0, 0, 1].into();
     let v6 = "fd00::1".parse().expect("an address");
-    let mut seeds = announce::frames(IpAddr::from([10, 0, 0, 1]), mac);
-    seeds.extend(announce::frames(v6, mac));
-    seeds.push(announce::question(v6, mac, "fe80::1".parse().ok()));
+    let mut seeds = announce::announcement_frames(IpAddr::from([10, 0, 0, 1]), mac);
+    seeds.extend(announce::announcement_frames(v6, mac));
+    seeds.push(announce::probe_frame(v6, mac, "fe80::1".parse().ok()));
     seeds
 }
 
@@ -202,7 +218,7 @@ const TOKEN: [u8; 16] = [7; 16];
 fn echo_replies(input: &[u8]) -> bool {
     let is_reply = [IpAddr::from([1; 4]), IpAddr::from([1; 16])]
         .into_iter()
-        .any(|address| cluster::ping::answers(address, input, &TOKEN));
+        .any(|address| cluster::ping::is_echo_reply(address, input, &TOKEN));
     assert!(!is_reply || input.windows(TOKEN.len()).any(|bytes| bytes == TOKEN));
     is_reply
 }

@@ -15,10 +15,10 @@ use cluster::module::events::{self, EventLog, LogEvent};
 use cluster::quorum::witness::WitnessRequest;
 use cluster::witness::WitnessedCluster;
 use fsrepl::activity_log::{ActivityLog, Limits};
+use fsrepl::conflict_copy::snapshot::{PreResyncSnapshot, UndoHeader};
 use fsrepl::id::ObjectId;
 use fsrepl::identity::flags::IdentityFlags;
 use fsrepl::identity::{Identity, boot_id};
-use fsrepl::kept::consistent::{Keep, UndoHeader};
 use fsrepl::node::registry::Registry;
 use fsrepl::objects::Objects;
 use fsrepl::wire::KeyRing;
@@ -63,12 +63,12 @@ fn patch(image: &mut [u8], input: &[u8]) {
 fn activity_log(input: &[u8]) -> bool {
     const FILE: &str = "dirty-log";
     const LIMITS: Limits = Limits {
-        slots: limits::JOURNAL_SLOTS_MIN,
+        slots: limits::ACTIVITY_LOG_SLOTS_MIN,
     };
     static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let scratch = Scratch::new();
         let log = ActivityLog::create(open_dir(scratch.path()), LIMITS).expect("create a log");
-        log.equal(ObjectId(1 << 20)).expect("clear the log");
+        log.clear_all(ObjectId(1 << 20)).expect("clear the log");
         let operation = log.begin();
         operation.mark_extent(ObjectId(16), 0, 1).expect("mark");
         operation.mark_entries(ObjectId::ROOT).expect("mark");
@@ -115,7 +115,8 @@ fn reseal_activity_log(image: &mut [u8]) {
 }
 
 fn activity_log_seeds() -> Vec<Vec<u8>> {
-    // In the first ring blocks, which hold the newest records: the ID floor, and a marked object.
+    // In the first ring blocks, which hold the newest records: the ID high-water mark, and a dirty
+    // object.
     let patches = join([vec![1, 16, 0, 1, 1], vec![2, 52, 0, 17]]);
     vec![vec![0], [&[1][..], &patches].concat()]
 }
@@ -148,7 +149,7 @@ fn rollback_log(input: &[u8]) -> bool {
     }
     let scratch = Scratch::new();
     let path = scratch.write("consistent/log", &log);
-    let open = || Keep::open(&open_dir(scratch.path()), "boot", || Ok(()));
+    let open = || PreResyncSnapshot::open(&open_dir(scratch.path()), "boot", || Ok(()));
     if !matches!(open(), Ok(Some(_))) {
         return false;
     }
@@ -183,8 +184,8 @@ fn rollback_seeds() -> Vec<Vec<u8>> {
 fn object_table(input: &[u8]) -> bool {
     const FILE: &str = "/replica/.understudy/objects.redb";
     confined(|| {
-        let hidden = open_dir("/replica/.understudy");
-        let open = || Objects::open(open_dir("/replica"), &hidden);
+        let meta_dir = open_dir("/replica/.understudy");
+        let open = || Objects::open(open_dir("/replica"), &meta_dir);
         let objects = open().expect("create the table");
         let mut entry = objects.table.get(ObjectId::ROOT).expect("the root entry");
         for id in 16..20 {
@@ -200,7 +201,9 @@ fn object_table(input: &[u8]) -> bool {
         let Ok(objects) = open() else {
             return false;
         };
-        let known = objects.table.known_in(ObjectId::FIRST, ObjectId(20));
+        let known = objects
+            .table
+            .objects_in_range(ObjectId::FIRST, ObjectId(20));
         objects.table.by_inode(1016);
         objects.table.insert(ObjectId(21), entry);
         objects.table.commit(ObjectId(21)).is_ok() && known.len() == 4
@@ -235,7 +238,7 @@ fn identity(input: &[u8]) -> bool {
 
 fn identity_seeds() -> Vec<Vec<u8>> {
     let mut identity = Identity::create("data");
-    identity.begin(ID, &[], "boot".into());
+    identity.begin_generation(ID, &[], "boot".into());
     let mut file = json!(identity);
     file["schema"] = 2.into();
     let mut previous = json!(IdentityFlags::from(identity));
@@ -269,7 +272,7 @@ fn key_file(input: &[u8]) -> bool {
     let Ok(ring) = KeyRing::load(&Scratch::new().write("key", input)) else {
         return false;
     };
-    assert!((1..=limits::KEYS).contains(&ring.iter().count()));
+    assert!((1..=limits::MAX_KEYS).contains(&ring.iter().count()));
     assert!(ring.iter().all(|key| ring.find(&key.id) == Some(key)));
     true
 }
@@ -285,7 +288,7 @@ fn event_log(input: &[u8]) -> bool {
     let path = scratch.write("pg.log", input);
     let log = EventLog::open(&path, "node1", "pg", 1 << 20, 1).expect("open the log");
     let event = LogEvent {
-        kind: events::Kind::State,
+        kind: events::EventKind::State,
         state: "PRIM".into(),
         reason: "appended".into(),
         reason_code: "appended".into(),
@@ -322,14 +325,15 @@ fn state_files(input: &[u8]) -> bool {
 
     // A conflict copy may be the only copy of its data, so it must be listed in any case.
     scratch.write("kept/1/manifest.json", input);
-    let copies = fsrepl::kept::list(open_dir(scratch.path())).expect("list the conflict copies");
+    let copies =
+        fsrepl::conflict_copy::list(open_dir(scratch.path())).expect("list the conflict copies");
     assert_eq!(copies.len(), 1);
 
     users.is_some()
         | start.is_ok()
         | addresses.is_ok()
-        | registry.expected(replica).is_ok()
-        | is_json::<fsrepl::kept::Manifest>(input)
+        | registry.lookup(replica).is_ok()
+        | is_json::<fsrepl::conflict_copy::Manifest>(input)
         | is_json::<DesiredState>(input)
         | is_json::<EngineSpec>(input)
 }

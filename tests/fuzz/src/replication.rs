@@ -10,9 +10,9 @@ use fsrepl::id::ObjectId;
 use fsrepl::identity::Identity;
 use fsrepl::identity::flags::IdentityFlags;
 use fsrepl::objects::Objects;
-use fsrepl::op::{self, Op, Question, Said, kind};
+use fsrepl::op::{self, Op, QueryRequest, QueryResult, kind};
 use fsrepl::replica::primary::Primary;
-use fsrepl::replica::secondary::{Ended, Keeper, Session};
+use fsrepl::replica::secondary::{Session, SessionEnd, SessionObserver};
 use fsrepl::replica::write_order::WriteOrder;
 use fsrepl::replica::{Ack, Hello, Refusal, Welcome};
 use fsrepl::resync::digest;
@@ -54,7 +54,7 @@ fn handshake(input: &[u8]) -> bool {
         return false;
     };
     for established in [&client, &server].into_iter().flatten() {
-        assert!(established.peer_hello.len() <= limits::HELLO);
+        assert!(established.peer_hello.len() <= limits::MAX_HELLO_BYTES);
         assert!(
             !is_keyed || established.peer_hello == HELLO,
             "a forged hello was accepted"
@@ -132,22 +132,24 @@ fn bodies(input: &[u8]) -> bool {
     let refusal = Refusal::from_text(&String::from_utf8_lossy(input));
     assert_eq!(Refusal::from_text(&refusal.to_text()), refusal);
 
-    let (hello, answer) = (msgpack::<Hello>(input), msgpack::<op::Answer>(input));
+    let (hello, response) = (msgpack::<Hello>(input), msgpack::<op::QueryResponse>(input));
     if let Some(Hello::Ordered { exclude, .. }) = &hello {
         let _ = Exclude::new(exclude);
     }
-    if let Some(Said::Marks {
-        keys, birth_floor, ..
-    }) = answer.as_ref().map(|answer| &answer.said)
+    if let Some(QueryResult::Marks {
+        keys,
+        id_high_water_mark: id_high_water,
+        ..
+    }) = response.as_ref().map(|response| &response.result)
     {
-        let dirty = DirtySet::from_wire(keys.iter().copied(), *birth_floor);
+        let dirty = DirtySet::from_wire(keys.iter().copied(), *id_high_water);
         for key in dirty.keys() {
             let (first, last) = key.objects();
             assert!(first <= last && key.bytes().1 > 0 && dirty.covers(key));
         }
     }
     hello.is_some()
-        | answer.is_some()
+        | response.is_some()
         | msgpack::<Welcome>(input).is_some()
         | msgpack::<op::Create>(input).is_some()
         | msgpack::<op::Name>(input).is_some()
@@ -170,21 +172,21 @@ fn body<T: Serialize + DeserializeOwned>(value: Value) -> Vec<u8> {
 
 fn body_seeds() -> Vec<Vec<u8>> {
     let id = crate::input::ID;
-    let answer = |said| body::<op::Answer>(json!([1, said]));
+    let response = |result| body::<op::QueryResponse>(json!([1, result]));
     let mut seeds = vec![
         body::<Hello>(json!({"Ordered": {
             "session": id, "sender": IdentityFlags::from(Identity::create("data")), "incarnation": id, "floor": 16,
             "lost_power": false, "exclude": ["/a/**", "*.{pid,tmp}"], "timeout_ms": 1000,
         }})),
         body::<Welcome>(json!(["reason", "code", "Changed", 1, 16, id])),
-        answer(json!({"Digests": [[4096, [1, 0, 0]]]})),
-        answer(json!({"Stats": [[1, [2, 3]], null]})),
-        answer(
+        response(json!({"Digests": [[4096, [1, 0, 0]]]})),
+        response(json!({"Stats": [[1, [2, 3]], null]})),
+        response(
             json!({"Marks": {"keys": [[16, 0], [1, 1u64 << 56]], "birth_floor": 20, "more": false}}),
         ),
-        answer(json!({"Made": [[16, 17, true]]})),
-        answer(json!({"Details": [[0o644, 0, 0, 1, [1, 2], 0, null, [], 0, null]]})),
-        answer(json!({"Entries": [[["name", 16]], false]})),
+        response(json!({"Made": [[16, 17, true]]})),
+        response(json!({"Details": [[0o644, 0, 0, 1, [1, 2], 0, null, [], 0, null]]})),
+        response(json!({"Entries": [[["name", 16]], false]})),
     ];
     for session in secondary_seeds() {
         let bodies = PlainFrame::all(&session).map(|frame| frame.body.to_vec());
@@ -203,23 +205,23 @@ fn connection() -> (Arc<Link>, FrameReader<Receiver>, TcpStream) {
 
 struct NoRecords;
 
-impl Keeper for NoRecords {
+impl SessionObserver for NoRecords {
     fn flush_failed(&self) {}
 
-    fn in_sync(&self, _: ObjectId) -> Result<(), String> {
+    fn record_in_sync(&self, _: ObjectId) -> Result<(), String> {
         Ok(())
     }
 
-    fn checkpoint(&self, _: ObjectId, _: u32) -> Result<(), String> {
+    fn record_checkpoint(&self, _: ObjectId, _: u32) -> Result<(), String> {
         Ok(())
     }
 
-    fn left(&self, _: ObjectId) -> Result<(), String> {
+    fn record_clean_shutdown(&self, _: ObjectId) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// Runs a secondary's session against a hostile primary, then answers the queries in the input.
+/// Runs a secondary's session against a hostile primary, then responds to the queries in the input.
 /// Neither the files outside the replica nor its identity may change.
 ///
 /// Sequence numbers in the input are relative to the expected one, so that frames can be reordered.
@@ -241,7 +243,7 @@ fn secondary(input: &[u8]) -> bool {
     let (link, reader, peer) = connection();
     send_last(&peer, &wire);
     confined(|| {
-        let hidden = open_dir("/replica/.understudy");
+        let meta_dir = open_dir("/replica/.understudy");
         for path in PROTECTED {
             fs::write(path, "protected").expect("write a protected file");
         }
@@ -255,7 +257,9 @@ fn secondary(input: &[u8]) -> bool {
         };
         let before = snapshot();
         let objects = Arc::new(Objects::new(open_dir("/replica")).expect("open the replica"));
-        objects.settle(&hidden).expect("prepare the replica");
+        objects
+            .init_unnamed_dir(&meta_dir)
+            .expect("prepare the replica");
         let session = Session::new(
             objects.clone(),
             link,
@@ -264,37 +268,39 @@ fn secondary(input: &[u8]) -> bool {
             None,
             WriteOrder::default(),
         );
-        let ended = session.serve(reader, &hidden, Exclude::default());
+        let session_end = session.serve(reader, &meta_dir, Exclude::default());
         for query in queries {
-            answer_query(&objects, &query.question);
+            run_query(&objects, &query.request);
         }
         assert_eq!(snapshot(), before, "the session changed a protected file");
-        matches!(ended, Ended::Wire(WireError::Closed))
+        matches!(session_end, SessionEnd::Wire(WireError::Closed))
     })
 }
 
-fn answer_query(objects: &Objects, question: &Question) {
-    match question {
-        Question::Digests { block, pieces } => {
-            drop(digest::answer_from(objects, false, *block, pieces))
+fn run_query(objects: &Objects, request: &QueryRequest) {
+    match request {
+        QueryRequest::Digests { block, ranges } => {
+            drop(digest::compute_digests(objects, false, *block, ranges))
         }
-        Question::Blocks {
+        QueryRequest::Blocks {
             direct,
             block,
-            pieces,
-        } => drop(digest::answer_from(objects, *direct, *block, pieces)),
-        Question::PreserveModified { .. } => {}
-        Question::Stats(ids) => drop(digest::stats(objects, ids)),
-        Question::Details(ids) => drop(verify::details(objects, ids)),
-        Question::Entries { dir, after } => drop(verify::entries(objects, *dir, after)),
-        Question::Data(id, from) => drop(verify::data(objects, *id, *from)),
-        Question::Marks(_) | Question::Made | Question::Preserve(_) => {}
+            ranges,
+        } => drop(digest::compute_digests(objects, *direct, *block, ranges)),
+        QueryRequest::PreserveModified { .. } => {}
+        QueryRequest::Stats(ids) => drop(digest::stat_files(objects, ids)),
+        QueryRequest::Details(ids) => drop(verify::details_response(objects, ids)),
+        QueryRequest::Entries { dir, after } => {
+            drop(verify::entries_response(objects, *dir, after))
+        }
+        QueryRequest::Data(id, from) => drop(verify::data_response(objects, *id, *from)),
+        QueryRequest::Marks(_) | QueryRequest::Created | QueryRequest::Preserve(_) => {}
     }
 }
 
 fn secondary_seeds() -> Vec<Vec<u8>> {
     let (root, file, dir, symlink) = (1, 16, 17, 18);
-    let header = |kind, object| Header::new(kind).at(object, 0).mtime(1, 2);
+    let header = |kind, object| Header::new(kind).with_object(object, 0).mtime(1, 2);
     let frame = |header, body: Vec<u8>| PlainFrame::record(header, &body, &[]);
     let entry = |name: &str, mode: u32, target: Option<&str>| {
         json!([root, name, [mode & 0o777, 0], mode, 0, 0, 0, target, [1, 2]])
@@ -310,10 +316,10 @@ fn secondary_seeds() -> Vec<Vec<u8>> {
         let meta = body::<op::SyncMeta>(json!([mode, 0, 0, size, [], null]));
         frame(header(kind::SYNC_META, object), meta)
     };
-    let query = |question| {
+    let query = |request| {
         frame(
             Header::new(kind::QUERY),
-            body::<op::Query>(json!([1, question])),
+            body::<op::Query>(json!([1, request])),
         )
     };
     let done = frame(Header::new(kind::SYNC_DONE), vec![]);
@@ -381,7 +387,13 @@ fn acknowledgements(input: &[u8]) -> bool {
     let (losses, lost) = crossbeam::channel::unbounded();
     let primary = Arc::new(Primary::new(Ack::Memory, WriteOrder::default(), losses));
     primary
-        .attach(1, wire::WRITE_ORDER, link, Sealer::insecure(), reader)
+        .attach(
+            1,
+            wire::WRITE_ORDER_VERSION,
+            link,
+            Sealer::insecure(),
+            reader,
+        )
         .expect("attach the link");
     let operation = Op::new(kind::FSYNC, ObjectId::ROOT);
     primary.push(&operation, false);
@@ -402,7 +414,7 @@ fn acknowledgements(input: &[u8]) -> bool {
 fn acknowledgement_seeds() -> Vec<Vec<u8>> {
     let ack = |seq: u64| {
         PlainFrame::record(
-            Header::new(kind::ACK).order(seq, 0),
+            Header::new(kind::ACK).with_sequence(seq, 0),
             &seq.to_le_bytes(),
             &[],
         )

@@ -1,8 +1,9 @@
-//! Clients of the till: each thread gives orders to one address, says each again until it is answered, and notes when it
-//! was issued and when it was acknowledged. What they note is judged by the checks of the ledger.
+//! Clients of the test application. Each thread sends requests to one address, retries each until
+//! it is acknowledged, and records when it was issued and acknowledged. The ledger checkers
+//! validate this history.
 
-use super::till::Order;
-use crate::ledger::{NAMES, Notes, Op, Register, SLOTS};
+use super::ledger_server::UpdateRequest;
+use crate::ledger::{NAMES, Op, OpHistory, Register, SLOTS};
 use crate::rng::Rng;
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
@@ -13,292 +14,295 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use testbed::net::Namespace;
 
-/// For an answer; then the order is given again, over another connection.
-pub const ANSWER: Duration = Duration::from_millis(400);
-/// Before an order is given again.
-const PAUSE: Duration = Duration::from_millis(10);
-/// One order in so many is flushed.
-const SYNC: u64 = 16;
+/// How long to wait for a response before retrying over a new connection.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
+/// Delay before a request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// On average, one in this many requests is flushed.
+const SYNC_ONE_IN: u64 = 16;
 
-/// What was acknowledged, by whom, when.
+/// Statistics on acknowledgements.
 #[derive(Clone, Debug, Default)]
-pub struct Tally {
-    /// Orders acknowledged.
+pub struct AckStats {
+    /// The number of acknowledged requests.
     pub acknowledged: u64,
-    /// By node.
-    pub by: BTreeMap<String, u64>,
-    /// When each node acknowledged last.
+    /// The number of acknowledged requests per node.
+    pub by_node: BTreeMap<String, u64>,
+    /// The time of each node's latest acknowledgement.
     pub last: BTreeMap<String, Instant>,
-    /// When each node acknowledged first since the last [`Clients::mark`].
+    /// The time of each node's first acknowledgement since the last [`Clients::reset_timing`].
     pub first: BTreeMap<String, Instant>,
-    /// The longest time without an acknowledgement since the last [`Clients::mark`], and when it began.
-    pub gap: Duration,
+    /// The longest interval between acknowledgements since the last [`Clients::reset_timing`].
+    pub longest_gap: Duration,
     latest: Option<Instant>,
 }
 
 struct Shared {
     namespace: String,
     address: SocketAddr,
-    patience: Duration,
-    rest: Duration,
-    moment: AtomicU64,
+    timeout: Duration,
+    think_time: Duration,
+    logical_clock: AtomicU64,
     stop: AtomicBool,
-    notes: Mutex<Notes>,
-    tally: (Mutex<Tally>, Condvar),
+    history: Mutex<OpHistory>,
+    stats: (Mutex<AckStats>, Condvar),
 }
 
-/// Running clients.
+/// A set of running client threads.
 pub struct Clients {
-    /// Their number.
+    /// One more than the highest thread number.
     pub threads: usize,
     shared: Arc<Shared>,
     workers: Vec<JoinHandle<()>>,
 }
 
 impl Clients {
-    /// Starts `threads` threads in the network of the host with this first process.
-    pub fn start(first_process: i32, address: SocketAddr, threads: usize, seed: u64) -> Clients {
-        Clients::numbered(first_process, address, 0, threads, seed)
+    /// Starts `threads` clients in the network namespace of the host whose init process is
+    /// `init_pid`.
+    pub fn start(init_pid: i32, address: SocketAddr, threads: usize, seed: u64) -> Clients {
+        Clients::start_numbered(init_pid, address, 0, threads, seed)
     }
 
-    /// The same with threads that are numbered from `from` on: of two runs, each has its own registers.
-    pub fn numbered(
-        first_process: i32,
+    /// Like [`Clients::start`], but numbers the threads from `first_thread`, so that two sets of
+    /// clients use separate registers.
+    pub fn start_numbered(
+        init_pid: i32,
         address: SocketAddr,
-        from: usize,
+        first_thread: usize,
         threads: usize,
         seed: u64,
     ) -> Clients {
-        Clients::patient(
-            first_process,
+        Clients::start_with_timing(
+            init_pid,
             address,
-            (ANSWER, Duration::ZERO),
-            from,
+            (RESPONSE_TIMEOUT, Duration::ZERO),
+            first_thread,
             threads,
             seed,
         )
     }
 
-    /// The same, who wait so long for a connection, and for an answer, before they try again; and so long before their next order.
-    pub fn patient(
-        first_process: i32,
+    /// Like [`Clients::start_numbered`], with explicit timing: `timeout` limits each connection
+    /// attempt and response, and `think_time` is the pause between requests.
+    pub fn start_with_timing(
+        init_pid: i32,
         address: SocketAddr,
-        (patience, rest): (Duration, Duration),
-        from: usize,
+        (timeout, think_time): (Duration, Duration),
+        first_thread: usize,
         threads: usize,
         seed: u64,
     ) -> Clients {
         let shared = Arc::new(Shared {
-            namespace: format!("/proc/{first_process}/ns/net"),
+            namespace: format!("/proc/{init_pid}/ns/net"),
             address,
-            patience,
-            rest,
-            moment: AtomicU64::new(1),
+            timeout,
+            think_time,
+            logical_clock: AtomicU64::new(1),
             stop: AtomicBool::new(false),
-            notes: Mutex::default(),
-            tally: Default::default(),
+            history: Mutex::default(),
+            stats: Default::default(),
         });
-        let spawn = |t: usize| {
+        let spawn = |thread_number: usize| {
             let worker = Worker {
-                t,
+                thread_number,
                 shared: shared.clone(),
-                rng: Rng::new(seed ^ (t as u64) << 32),
+                rng: Rng::new(seed ^ (thread_number as u64) << 32),
                 connection: None,
-                number: 0,
+                request_number: 0,
             };
-            std::thread::spawn(move || worker.work())
+            std::thread::spawn(move || worker.run())
         };
         Clients {
-            threads: from + threads,
-            workers: (from..from + threads).map(spawn).collect(),
+            threads: first_thread + threads,
+            workers: (first_thread..first_thread + threads).map(spawn).collect(),
             shared,
         }
     }
 
-    /// What was acknowledged so far.
-    pub fn tally(&self) -> Tally {
+    /// Returns the statistics so far.
+    pub fn stats(&self) -> AckStats {
         self.shared
-            .tally
+            .stats
             .0
             .lock()
-            .expect("no panic under this lock")
+            .expect("lock is not poisoned")
             .clone()
     }
 
-    /// Begins to measure the longest time without an acknowledgement, and who acknowledges first, anew.
-    pub fn mark(&self) {
-        let mut tally = self
-            .shared
-            .tally
-            .0
-            .lock()
-            .expect("no panic under this lock");
-        tally.gap = Duration::ZERO;
-        tally.first.clear();
-        tally.latest = None;
+    /// Restarts the measurement of the longest gap and of each node's first acknowledgement.
+    pub fn reset_timing(&self) {
+        let mut stats = self.shared.stats.0.lock().expect("lock is not poisoned");
+        stats.longest_gap = Duration::ZERO;
+        stats.first.clear();
+        stats.latest = None;
     }
 
-    /// Waits for `n` more acknowledgements than there were when this was called.
-    pub fn wait_more(&self, n: u64, limit: Duration) {
-        let wanted = self.tally().acknowledged + n;
-        self.wait(limit, &format!("{n} more acknowledgements"), |tally| {
-            tally.acknowledged >= wanted
+    /// Waits for `n` further acknowledgements.
+    pub fn wait_for_acks(&self, n: u64, limit: Duration) {
+        let target = self.stats().acknowledged + n;
+        self.wait(limit, &format!("{n} more acknowledgements"), |stats| {
+            stats.acknowledged >= target
         });
     }
 
-    /// Waits for `n` more acknowledgements by `node`.
-    pub fn wait_by(&self, node: &str, n: u64, limit: Duration) {
-        let of = |tally: &Tally| tally.by.get(node).copied().unwrap_or_default();
-        let wanted = of(&self.tally()) + n;
+    /// Waits for `n` further acknowledgements from `node`.
+    pub fn wait_for_acks_from(&self, node: &str, n: u64, limit: Duration) {
+        let count = |stats: &AckStats| stats.by_node.get(node).copied().unwrap_or_default();
+        let target = count(&self.stats()) + n;
         self.wait(
             limit,
             &format!("{n} more acknowledgements by {node}"),
-            |tally| of(tally) >= wanted,
+            |stats| count(stats) >= target,
         );
     }
 
-    fn wait(&self, limit: Duration, what: &str, enough: impl Fn(&Tally) -> bool) {
-        let (lock, changed) = &self.shared.tally;
-        let end = Instant::now() + limit;
-        let mut tally = lock.lock().expect("no panic under this lock");
-        while !enough(&tally) {
-            let left = end.saturating_duration_since(Instant::now());
-            assert!(!left.is_zero(), "no {what} within {limit:?}: {tally:?}");
-            tally = changed
-                .wait_timeout(tally, left)
-                .expect("no panic under this lock")
+    fn wait(&self, limit: Duration, description: &str, is_done: impl Fn(&AckStats) -> bool) {
+        let (lock, changed) = &self.shared.stats;
+        let deadline = Instant::now() + limit;
+        let mut stats = lock.lock().expect("lock is not poisoned");
+        while !is_done(&stats) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            assert!(
+                !remaining.is_zero(),
+                "timed out after {limit:?} waiting for {description}: {stats:?}"
+            );
+            stats = changed
+                .wait_timeout(stats, remaining)
+                .expect("lock is not poisoned")
                 .0;
         }
     }
 
-    /// Ends all threads; gives what they noted. An order without an answer stays unacknowledged.
-    pub fn stop(self) -> Notes {
+    /// Stops all threads and returns their history. A request without a response remains
+    /// unacknowledged.
+    pub fn stop(self) -> OpHistory {
         self.shared.stop.store(true, Ordering::SeqCst);
         for worker in self.workers {
-            worker.join().expect("a client does not panic");
+            worker.join().expect("client thread did not panic");
         }
-        std::mem::take(&mut *self.shared.notes.lock().expect("no panic under this lock"))
+        std::mem::take(&mut *self.shared.history.lock().expect("lock is not poisoned"))
     }
 }
 
 struct Worker {
-    t: usize,
+    thread_number: usize,
     shared: Arc<Shared>,
     rng: Rng,
     connection: Option<BufReader<TcpStream>>,
-    number: u64,
+    request_number: u64,
 }
 
 impl Worker {
-    fn work(mut self) {
-        enter(&self.shared.namespace).expect("enter the clients' network");
+    fn run(mut self) {
+        enter_namespace(&self.shared.namespace).expect("enter the clients' network namespace");
         while !self.shared.stop.load(Ordering::SeqCst) {
-            let order = self.choose();
-            while let Err(_why) = self.give(&order) {
+            let request = self.next_request();
+            while let Err(_err) = self.send_and_record(&request) {
                 self.connection = None;
                 if self.shared.stop.load(Ordering::SeqCst) {
                     return;
                 }
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
             }
-            std::thread::sleep(self.shared.rest);
+            std::thread::sleep(self.shared.think_time);
         }
     }
 
-    fn choose(&mut self) -> Order {
-        let (register, removes) = match self.rng.below(8) {
+    fn next_request(&mut self) -> UpdateRequest {
+        let (register, is_removal) = match self.rng.below(8) {
             0..=3 => (
-                Register::Slot(self.t, self.rng.below(SLOTS as u64) as usize),
+                Register::Slot(self.thread_number, self.rng.below(SLOTS as u64) as usize),
                 false,
             ),
-            4 | 5 => (Register::Log(self.t), false),
+            4 | 5 => (Register::Log(self.thread_number), false),
             _ => (
-                Register::Name(self.t, self.rng.below(NAMES as u64) as usize),
+                Register::Name(self.thread_number, self.rng.below(NAMES as u64) as usize),
                 self.rng.one_in(4),
             ),
         };
-        let sync = self.rng.one_in(SYNC);
-        self.number += 1;
-        let mut notes = self.shared.notes.lock().expect("no panic under this lock");
-        let ops = notes.entry(register).or_default();
-        let issued = self.shared.moment.fetch_add(1, Ordering::SeqCst);
+        let sync = self.rng.one_in(SYNC_ONE_IN);
+        self.request_number += 1;
+        let mut history = self.shared.history.lock().expect("lock is not poisoned");
+        let ops = history.entry(register).or_default();
+        let issued = self.shared.logical_clock.fetch_add(1, Ordering::SeqCst);
         ops.push(Op {
             issued,
             acknowledged: u64::MAX,
-            removes,
+            removes: is_removal,
             flushed: false,
         });
-        Order {
-            number: self.number,
+        UpdateRequest {
+            number: self.request_number,
             register,
             version: ops.len() as u64,
-            removes,
+            is_removal,
             sync,
         }
     }
 
-    /// Gives it once; notes the acknowledgement.
-    fn give(&mut self, order: &Order) -> io::Result<()> {
+    /// Sends the request once and records its acknowledgement.
+    fn send_and_record(&mut self, request: &UpdateRequest) -> io::Result<()> {
         if self.connection.is_none() {
-            self.connection = Some(connect(self.shared.address, self.shared.patience)?);
+            self.connection = Some(connect(self.shared.address, self.shared.timeout)?);
         }
-        let connection = self.connection.as_mut().expect("made above");
-        let node = ask(connection, order)?;
-        let acknowledged = self.shared.moment.fetch_add(1, Ordering::SeqCst);
-        let mut notes = self.shared.notes.lock().expect("no panic under this lock");
-        let op = &mut notes
-            .get_mut(&order.register)
-            .expect("noted when it was chosen")[order.version as usize - 1];
-        // Names are published without a flush.
+        let connection = self.connection.as_mut().expect("connected above");
+        let node = send_request(connection, request)?;
+        let acknowledged = self.shared.logical_clock.fetch_add(1, Ordering::SeqCst);
+        let mut history = self.shared.history.lock().expect("lock is not poisoned");
+        let op = &mut history
+            .get_mut(&request.register)
+            .expect("recorded when the request was generated")[request.version as usize - 1];
+        // Operations on names are never flushed.
         (op.acknowledged, op.flushed) = (
             acknowledged,
-            order.sync && !matches!(order.register, Register::Name(..)),
+            request.sync && !matches!(request.register, Register::Name(..)),
         );
-        drop(notes);
-        let (lock, changed) = &self.shared.tally;
-        let (mut tally, now) = (
-            lock.lock().expect("no panic under this lock"),
-            Instant::now(),
-        );
-        tally.acknowledged += 1;
-        *tally.by.entry(node.clone()).or_default() += 1;
-        tally.first.entry(node.clone()).or_insert(now);
-        tally.last.insert(node, now);
-        let since = tally
+        drop(history);
+        let (lock, changed) = &self.shared.stats;
+        let (mut stats, now) = (lock.lock().expect("lock is not poisoned"), Instant::now());
+        stats.acknowledged += 1;
+        *stats.by_node.entry(node.clone()).or_default() += 1;
+        stats.first.entry(node.clone()).or_insert(now);
+        stats.last.insert(node, now);
+        let since = stats
             .latest
             .replace(now)
             .map_or(Duration::ZERO, |latest| now - latest);
-        tally.gap = tally.gap.max(since);
+        stats.longest_gap = stats.longest_gap.max(since);
         changed.notify_all();
         Ok(())
     }
 }
 
-/// This thread is in that network from now on.
-pub fn enter(namespace: &str) -> io::Result<()> {
+/// Moves the calling thread into the network namespace at this path.
+pub fn enter_namespace(namespace: &str) -> io::Result<()> {
     Namespace::open(namespace)?.enter()
 }
 
-fn connect(address: SocketAddr, patience: Duration) -> io::Result<BufReader<TcpStream>> {
-    let stream = TcpStream::connect_timeout(&address, patience)?;
+fn connect(address: SocketAddr, timeout: Duration) -> io::Result<BufReader<TcpStream>> {
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(patience))?;
+    stream.set_read_timeout(Some(timeout))?;
     Ok(BufReader::new(stream))
 }
 
-/// The node that acknowledged.
-fn ask(connection: &mut BufReader<TcpStream>, order: &Order) -> io::Result<String> {
-    connection.get_mut().write_all(order.line().as_bytes())?;
-    let mut answer = String::new();
-    connection.read_line(&mut answer)?;
-    match answer.trim_end().split_once(' ') {
-        Some(("ok", node)) if answer.ends_with('\n') => Ok(node.to_owned()),
-        _ => Err(io::Error::other(answer)),
+/// Sends a request and returns the name of the node that acknowledged it.
+fn send_request(
+    connection: &mut BufReader<TcpStream>,
+    request: &UpdateRequest,
+) -> io::Result<String> {
+    connection.get_mut().write_all(request.line().as_bytes())?;
+    let mut response = String::new();
+    connection.read_line(&mut response)?;
+    match response.trim_end().split_once(' ') {
+        Some(("ok", node)) if response.ends_with('\n') => Ok(node.to_owned()),
+        _ => Err(io::Error::other(response)),
     }
 }
 
-/// One order, given once from the network of the host with this first process: the node that acknowledged it.
-pub fn once(first_process: i32, address: SocketAddr, order: Order) -> io::Result<String> {
-    Namespace::open(&format!("/proc/{first_process}/ns/net"))?
-        .inside(|| ask(&mut connect(address, ANSWER)?, &order))?
+/// Sends one request, without retries, from the host whose init process is `init_pid`. Returns the
+/// name of the node that acknowledged it.
+pub fn send_once(init_pid: i32, address: SocketAddr, request: UpdateRequest) -> io::Result<String> {
+    Namespace::open(&format!("/proc/{init_pid}/ns/net"))?
+        .inside(|| send_request(&mut connect(address, RESPONSE_TIMEOUT)?, &request))?
 }

@@ -1,4 +1,5 @@
-//! Asks a daemon or an engine by its control socket: one JSON line each way (`docs/formats.md`).
+//! A client for the control socket of a daemon or engine: one JSON line in each direction
+//! (`docs/formats.md`).
 
 use serde_json::{Value, json};
 use std::fs::File;
@@ -8,37 +9,37 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-/// The answer; an error of the daemon's is an `Err` with its words.
+/// Sends a request and returns its result. An I/O error or an error response is returned as text.
 pub fn call(
     directory: &Path,
     name: &str,
     verb: &str,
     args: &Value,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Value, String> {
-    let answer = ask(directory, name, verb, args, patience).map_err(|why| why.to_string())?;
-    if answer["ok"] == true {
-        Ok(answer["result"].clone())
+    let response = exchange(directory, name, verb, args, timeout).map_err(|err| err.to_string())?;
+    if response["ok"] == true {
+        Ok(response["result"].clone())
     } else {
-        Err(answer["error"].to_string())
+        Err(response["error"].to_string())
     }
 }
 
-fn ask(
+fn exchange(
     directory: &Path,
     name: &str,
     verb: &str,
     args: &Value,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<Value> {
-    // Paths of sockets are short; that of the directory need not be.
+    // Socket paths are limited in length, so reach the directory through its descriptor.
     let directory = File::open(directory)?;
     let stream = UnixStream::connect(format!(
         "/proc/self/fd/{}/{name}.sock",
         directory.as_raw_fd()
     ))?;
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     let request = json!({ "schema": 1, "verb": verb, "args": args }).to_string() + "\n";
     (&stream).write_all(request.as_bytes())?;
     let mut line = String::new();

@@ -1,6 +1,6 @@
-//! An etcd: its members run on one host, each with a port of its own.
+//! An etcd cluster whose members run on one host, on different ports.
 
-use crate::engine::{Engine, Start, wait_for};
+use crate::engine::{Engine, EngineBuilder, wait_for};
 use crate::hosts::Host;
 use serde_json::Value;
 use std::fs;
@@ -8,30 +8,30 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// For an election on a busy machine.
-const SOON: Duration = Duration::from_secs(40);
-/// Of the first member's clients; the next port is for members among themselves.
-const PORT: u16 = 2379;
+/// Allows for an election on a busy machine.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(40);
+/// The client port of the first member. The next port is its peer port.
+const BASE_PORT: u16 = 2379;
 
-/// Its members end with their host.
+/// An etcd cluster. Its members exit with their host.
 pub struct Etcd {
-    /// Those that run.
+    /// The member processes; `None` for a member that is not running.
     pub members: Vec<Option<Engine>>,
     address: Ipv4Addr,
     data: PathBuf,
-    /// Words for each member and for `etcdctl`, where TLS is spoken.
+    /// Additional arguments for each member and for `etcdctl`, if TLS is used.
     tls: Option<[Vec<String>; 2]>,
 }
 
-/// Where `count` members listen for clients.
+/// Returns the client endpoints of `count` members.
 pub fn endpoints(address: Ipv4Addr, count: usize) -> Vec<SocketAddr> {
     (0..count)
-        .map(|which| (address, PORT + 2 * which as u16).into())
+        .map(|index| (address, BASE_PORT + 2 * index as u16).into())
         .collect()
 }
 
 impl Etcd {
-    /// Fresh members, which serve.
+    /// Starts a new cluster and waits until it is healthy.
     pub fn start(
         host: &Host,
         address: Ipv4Addr,
@@ -45,67 +45,71 @@ impl Etcd {
             tls,
         };
         fs::create_dir_all(&etcd.data).expect("create the members' directory");
-        etcd.run_all(host);
+        etcd.start_members(host);
         etcd
     }
 
-    /// Starts those that do not run, and waits until all serve.
-    pub fn run_all(&mut self, host: &Host) {
-        for which in 0..self.members.len() {
-            if self.members[which].is_none() {
-                self.members[which] = Some(self.run(host, which));
+    /// Starts the members that are not running and waits until all are healthy.
+    pub fn start_members(&mut self, host: &Host) {
+        for index in 0..self.members.len() {
+            if self.members[index].is_none() {
+                self.members[index] = Some(self.spawn_member(host, index));
             }
         }
         let healthy = || {
-            self.try_control(host, &["endpoint", "health"])
+            self.try_etcdctl(host, &["endpoint", "health"])
                 .0
                 .then_some(())
         };
         assert!(
-            wait_for(SOON, healthy).is_some(),
-            "etcd does not serve: {}",
-            self.try_control(host, &["endpoint", "health"]).1
+            wait_for(ELECTION_TIMEOUT, healthy).is_some(),
+            "etcd is not healthy: {}",
+            self.try_etcdctl(host, &["endpoint", "health"]).1
         );
     }
 
-    fn run(&self, host: &Host, which: usize) -> Engine {
-        let client = self.url(which);
-        let words = [
+    fn spawn_member(&self, host: &Host, index: usize) -> Engine {
+        let client = self.client_url(index);
+        let args = [
             "--listen-client-urls",
             &client,
             "--advertise-client-urls",
             &client,
             "--listen-peer-urls",
-            &self.peer(which),
+            &self.peer_url(index),
         ];
-        let start = Start::program(host, "etcd", &format!("{}-etcd{which}", host.name))
-            .args(words)
-            .args(self.identity(which));
+        let start = EngineBuilder::program(host, "etcd", &format!("{}-etcd{index}", host.name))
+            .args(args)
+            .args(self.identity_args(index));
         start
             .args(self.tls.iter().flat_map(|[member, _]| member))
             .spawn()
     }
 
-    fn url(&self, which: usize) -> String {
+    fn client_url(&self, index: usize) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         format!(
             "{scheme}://{}",
-            endpoints(self.address, self.members.len())[which]
+            endpoints(self.address, self.members.len())[index]
         )
     }
 
-    fn peer(&self, which: usize) -> String {
-        format!("http://{}:{}", self.address, PORT + 2 * which as u16 + 1)
+    fn peer_url(&self, index: usize) -> String {
+        format!(
+            "http://{}:{}",
+            self.address,
+            BASE_PORT + 2 * index as u16 + 1
+        )
     }
 
-    /// Who a member is: the same words for its start and for a snapshot that is put back.
-    fn identity(&self, which: usize) -> [String; 8] {
+    /// Returns the arguments that identify a member, both at startup and when restoring a snapshot.
+    fn identity_args(&self, index: usize) -> [String; 8] {
         let all: Vec<String> = (0..self.members.len())
-            .map(|one| format!("m{one}={}", self.peer(one)))
+            .map(|member| format!("m{member}={}", self.peer_url(member)))
             .collect();
-        let data = self.data.join(format!("m{which}"));
-        let [name, peer, all] = [format!("m{which}"), self.peer(which), all.join(",")];
-        let words = [
+        let data = self.data.join(format!("m{index}"));
+        let [name, peer, all] = [format!("m{index}"), self.peer_url(index), all.join(",")];
+        let args = [
             "--name",
             &name,
             "--data-dir",
@@ -115,20 +119,24 @@ impl Etcd {
             "--initial-cluster",
             &all,
         ];
-        words.map(str::to_owned)
+        args.map(str::to_owned)
     }
 
-    fn try_control(&self, host: &Host, words: &[&str]) -> (bool, String) {
+    fn try_etcdctl(&self, host: &Host, args: &[&str]) -> (bool, String) {
         let urls: Vec<String> = (0..self.members.len())
-            .map(|which| self.url(which))
+            .map(|index| self.client_url(index))
             .collect();
         let mut all = vec![
             "etcdctl".to_owned(),
             "--endpoints".to_owned(),
             urls.join(","),
         ];
-        all.extend(self.tls.iter().flat_map(|[_, control]| control.clone()));
-        all.extend(words.iter().map(|&word| word.to_owned()));
+        all.extend(
+            self.tls
+                .iter()
+                .flat_map(|[_, etcdctl_args]| etcdctl_args.clone()),
+        );
+        all.extend(args.iter().map(|&arg| arg.to_owned()));
         let output = host.try_run(all);
         (
             output.status.success(),
@@ -136,34 +144,39 @@ impl Etcd {
         )
     }
 
-    /// `etcdctl`, which must succeed.
-    pub fn control(&self, host: &Host, words: &[&str]) -> String {
-        let (well, told) = self.try_control(host, words);
-        assert!(well, "etcdctl {words:?}: {told}");
-        told
+    /// Runs `etcdctl`, which must succeed, and returns its output.
+    pub fn etcdctl(&self, host: &Host, args: &[&str]) -> String {
+        let (succeeded, output) = self.try_etcdctl(host, args);
+        assert!(succeeded, "etcdctl {args:?}: {output}");
+        output
     }
 
-    /// The member that leads the others, when an election is over.
+    /// Waits for any election to finish and returns the index of the leader.
     pub fn leader(&self, host: &Host) -> usize {
-        let status = || self.try_control(host, &["endpoint", "status", "-w", "json"]);
-        let leads = |one: &Value| one["Status"]["leader"] == one["Status"]["header"]["member_id"];
+        let status = || self.try_etcdctl(host, &["endpoint", "status", "-w", "json"]);
+        let is_leader =
+            |member: &Value| member["Status"]["leader"] == member["Status"]["header"]["member_id"];
         let elected = || {
-            let (well, told) = status();
-            let all: Vec<Value> = serde_json::from_str(&told).ok().filter(|_| well)?;
-            all.iter().position(leads)
+            let (succeeded, output) = status();
+            let all: Vec<Value> = serde_json::from_str(&output).ok().filter(|_| succeeded)?;
+            all.iter().position(is_leader)
         };
-        wait_for(SOON, elected).unwrap_or_else(|| panic!("nobody leads: {}", status().1))
+        wait_for(ELECTION_TIMEOUT, elected)
+            .unwrap_or_else(|| panic!("etcd has no leader: {}", status().1))
     }
 
-    /// SIGKILL to a member; its disk stays.
-    pub fn kill(&mut self, which: usize) {
-        self.members[which].take().expect("the member runs").kill();
+    /// Kills a member with SIGKILL. Its data directory is preserved.
+    pub fn kill(&mut self, index: usize) {
+        self.members[index]
+            .take()
+            .expect("the member is running")
+            .kill();
     }
 
-    /// What all hold now, in a file.
-    pub fn save(&self, host: &Host) -> PathBuf {
+    /// Saves a snapshot and returns its path.
+    pub fn save_snapshot(&self, host: &Host) -> PathBuf {
         let file = self.data.join("snapshot");
-        let url = self.url(0);
+        let url = self.client_url(0);
         host.run([
             Path::new("etcdctl"),
             Path::new("--endpoints"),
@@ -175,22 +188,23 @@ impl Etcd {
         file
     }
 
-    /// All members are ended and begin again with what was saved, as an administrator does it after a loss.
-    pub fn put_back(&mut self, host: &Host, snapshot: &Path) {
-        for which in 0..self.members.len() {
-            if self.members[which].is_some() {
-                self.kill(which);
+    /// Kills all members and restarts them from `snapshot`, as an administrator would in disaster
+    /// recovery.
+    pub fn restore_snapshot(&mut self, host: &Host, snapshot: &Path) {
+        for index in 0..self.members.len() {
+            if self.members[index].is_some() {
+                self.kill(index);
             }
-            fs::remove_dir_all(self.data.join(format!("m{which}")))
-                .expect("remove the member's disk");
+            fs::remove_dir_all(self.data.join(format!("m{index}")))
+                .expect("remove the member's data directory");
             let file = snapshot.display().to_string();
             host.run(
                 ["etcdctl", "snapshot", "restore", &file]
                     .map(str::to_owned)
                     .into_iter()
-                    .chain(self.identity(which)),
+                    .chain(self.identity_args(index)),
             );
         }
-        self.run_all(host);
+        self.start_members(host);
     }
 }

@@ -1,38 +1,38 @@
-//! A site with many modules.
+//! Helpers for a test cluster with many modules.
 
 use super::client::Clients;
+use super::ledger_server::read_all;
 use super::setup::{address, directories, name, port};
-use super::site::{SOON, Site};
-use super::till::read_all;
-use crate::ledger::{Notes, check_final};
+use super::site::{REACTION_TIMEOUT, Site};
+use crate::ledger::{OpHistory, check_final};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 impl Site {
-    /// The very first start of all modules, with `a` as the leader.
-    pub fn many_first_start(&mut self, limit: Duration) {
+    /// Performs the first start of all modules, with `a` as the primary.
+    pub fn first_start_all_modules(&mut self, limit: Duration) {
         self.nodes.iter_mut().for_each(super::Node::start_daemon);
         for module in (0..self.setup.modules).map(name) {
-            for which in 0..2 {
-                self.of(
-                    which,
+            for index in 0..2 {
+                self.must_call(
+                    index,
                     "start",
-                    &json!({ "module": module, "node": self.nodes[which].name }),
+                    &json!({ "module": module, "node": self.nodes[index].name }),
                 );
             }
-            self.of(
+            self.must_call(
                 0,
                 "promote",
                 &json!({ "module": module, "node": "a", "accept": "first" }),
             );
         }
-        self.wait_all("able to fail over", limit, |shown| {
-            shown["can_fail_over"]["now"] == true
+        self.wait_all_modules("able to fail over", limit, |module_status| {
+            module_status["can_fail_over"]["now"] == true
         });
     }
 
-    /// Both daemons, at once.
+    /// Starts both daemons concurrently.
     pub fn start_daemons(&mut self) {
         let [a, b] = &mut self.nodes;
         std::thread::scope(|scope| {
@@ -41,21 +41,28 @@ impl Site {
         });
     }
 
-    fn of(&self, which: usize, verb: &str, args: &Value) {
-        self.nodes[which]
-            .ask(verb, args)
-            .unwrap_or_else(|why| panic!("{}: {verb}: {why}", self.nodes[which].name));
+    fn must_call(&self, index: usize, verb: &str, args: &Value) {
+        self.nodes[index]
+            .request(verb, args)
+            .unwrap_or_else(|err| panic!("{}: {verb}: {err}", self.nodes[index].name));
     }
 
-    /// Waits until each module leads on one of the nodes, where `fits` says so of what is shown. Gives the time.
-    pub fn wait_all(&self, what: &str, limit: Duration, fits: impl Fn(&Value) -> bool) -> Duration {
-        let began = Instant::now();
-        let led = |status: &Value| {
+    /// Waits until every module has a primary whose status satisfies `predicate`. Returns the
+    /// elapsed time.
+    pub fn wait_all_modules(
+        &self,
+        description: &str,
+        limit: Duration,
+        predicate: impl Fn(&Value) -> bool,
+    ) -> Duration {
+        let started = Instant::now();
+        let count_matching = |status: &Value| {
             let modules = status["modules"].as_array().cloned().unwrap_or_default();
             modules
                 .iter()
-                .filter(|&shown| {
-                    matches!(shown["state"].as_str(), Some("PRIM" | "ALONE")) && fits(shown)
+                .filter(|&module_status| {
+                    matches!(module_status["state"].as_str(), Some("PRIM" | "ALONE"))
+                        && predicate(module_status)
                 })
                 .count()
         };
@@ -64,51 +71,58 @@ impl Site {
                 .nodes
                 .iter()
                 .map(|node| {
-                    node.ask("status", &json!({}))
-                        .map_or(0, |status| led(&status))
+                    node.request("status", &json!({}))
+                        .map_or(0, |status| count_matching(&status))
                 })
                 .sum();
             if done == self.setup.modules {
-                return began.elapsed();
+                return started.elapsed();
             }
             assert!(
-                began.elapsed() < limit,
-                "{done} of {} modules are {what} within {limit:?}",
+                started.elapsed() < limit,
+                "only {done} of {} modules are {description} after {limit:?}",
                 self.setup.modules
             );
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    /// Clients of module `number`, one thread, on the hub, through its virtual address.
-    pub fn clients_of(&self, number: usize, patience: Duration, rest: Duration) -> Clients {
+    /// Starts one client thread on the hub that uses the virtual address of module `number`.
+    pub fn start_module_clients(
+        &self,
+        number: usize,
+        timeout: Duration,
+        think_time: Duration,
+    ) -> Clients {
         let to = SocketAddr::from((address(self.virtual_address(), number), port(number)));
-        Clients::patient(
-            self.hub.first_process(),
+        Clients::start_with_timing(
+            self.hub.init_pid(),
             to,
-            (patience, rest),
+            (timeout, think_time),
             0,
             1,
             crate::rng::seed(&name(number)),
         )
     }
 
-    /// Everything acknowledged by module `number` is in its tree on node `which`, which serves.
-    pub fn must_hold_of(&self, which: usize, number: usize, notes: &Notes) {
-        let roots = directories(&self.setup, &self.nodes[which].all_seen(), number);
-        let verdict = check_final(notes, &read_all(&roots, 1));
+    /// Asserts that the directories on node `index`, which must be serving, contain every write
+    /// that module `number` acknowledged.
+    pub fn assert_module_has_acked_writes(&self, index: usize, number: usize, history: &OpHistory) {
+        let roots = directories(&self.setup, &self.nodes[index].mounted_dirs(), number);
+        let result = check_final(history, &read_all(&roots, 1));
         assert!(
-            verdict.acknowledged > 0,
+            result.acknowledged > 0,
             "{}: nothing was acknowledged",
             name(number)
         );
-        verdict.must_be_clean();
+        result.assert_clean();
     }
 
-    /// All modules lead on node `which` and can fail over.
-    pub fn wait_all_on(&self, which: usize) {
-        self.wait_all("back in sync", SOON * 3, |shown| {
-            shown["can_fail_over"]["now"] == true && shown["node"] == self.nodes[which].name
+    /// Waits until node `index` is the primary of all modules and all of them can fail over.
+    pub fn wait_all_primary_on(&self, index: usize) {
+        self.wait_all_modules("back in sync", REACTION_TIMEOUT * 3, |module_status| {
+            module_status["can_fail_over"]["now"] == true
+                && module_status["node"] == self.nodes[index].name
         });
     }
 }

@@ -1,31 +1,33 @@
-//! Two nodes of a cluster with their daemons, a hub that carries the network, the witness and the clients.
+//! A test cluster: two nodes with their daemons, and a hub that provides the network and runs the
+//! witness and the clients.
 //!
-//! ```text
-//! site.rs     the hosts, the networks, what cuts them       till.rs     the application: keeps a ledger, over TCP
-//! node.rs     one node: daemon, processes, power            client.rs   its clients, which note what they were told
-//! control.rs  asks a daemon                                 holder.rs   judges who has the virtual address
-//! etcd.rs     members of an etcd, in the place of the witness
-//! ```
+//! - `site`: the hosts, the networks and network faults
+//! - `node`: the daemon, processes and power of one node
+//! - `control`: requests to a daemon
+//! - `etcd`: an etcd cluster that replaces the witness
+//! - `till`: the test application, which maintains a ledger and is accessed over TCP
+//! - `client`: clients of that application, which record the acknowledgements
+//! - `vip_monitor`: checks that only one host has the virtual address
 
 pub mod client;
 mod control;
 pub mod etcd;
-pub mod holder;
+pub mod ledger_server;
 mod many;
 pub mod node;
 pub mod setup;
 pub mod site;
-pub mod till;
+pub mod vip_monitor;
 
 pub use client::Clients;
-pub use holder::Watch;
 pub use node::Node;
 pub use setup::Setup;
-pub use site::{SOON, Site};
+pub use site::{REACTION_TIMEOUT, Site};
+pub use vip_monitor::VipMonitor;
 
-/// The module of the scenarios.
+/// The name of the module that the scenarios use.
 pub const MODULE: &str = "ledger";
-/// The name of its second directory, where it has one.
-pub const SECOND: &str = "second";
-/// Where its application listens.
+/// The name of the module's second directory, if it has one.
+pub const SECOND_DIRECTORY: &str = "second";
+/// The port on which the test application listens.
 pub const PORT: u16 = 7001;

@@ -1,8 +1,9 @@
-//! One node: its host, its daemon, and what is done to them.
+//! One node of a test cluster: its host, its daemon, and the operations that scenarios perform on
+//! them.
 
 use super::control;
-use super::{MODULE, SECOND, setup};
-use crate::engine::{PATIENCE, wait_for};
+use super::{MODULE, SECOND_DIRECTORY, setup};
+use crate::engine::{DEFAULT_TIMEOUT, wait_for};
 use crate::hosts::{Host, kill, nic};
 use crate::lab::understudy;
 use rustix::process::Signal;
@@ -13,69 +14,70 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
-/// For an order to a daemon: the module's thread may be ending a session.
-const ORDER: Duration = Duration::from_secs(30);
+/// The timeout for a request to a daemon. It is long because the module's thread may be closing a
+/// session.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node.
+/// A node of a test cluster.
 pub struct Node {
-    /// Its name, as in `cluster.toml`.
+    /// The name of the node in `cluster.toml`.
     pub name: &'static str,
-    /// Its machine.
+    /// The host on which it runs.
     pub host: Host,
-    /// The replicated directories, the same paths on both hosts.
+    /// The replicated directories. The paths are the same on both hosts.
     pub data: Vec<PathBuf>,
-    /// The directories are on a file system of the host's own, which only the host sees.
-    pub small: bool,
-    /// Boots so far: another one is another boot id.
+    /// True if the directories are on a small file system that is visible only to this host.
+    pub has_small_disk: bool,
+    /// The number of boots so far, from which the boot ID is derived.
     pub boots: u32,
-    /// It speaks the protocol of the last version and no newer one.
-    pub older: bool,
-    /// Where the daemon's log goes instead of into a file of the lab.
+    /// True if the node supports only the previous protocol version.
+    pub uses_old_protocol: bool,
+    /// If set, the daemon's standard error goes here instead of to the lab's log file.
     pub log: Option<fn() -> Stdio>,
     daemon: Option<Child>,
 }
 
 impl Node {
-    /// A node on a host that is up and has its network.
+    /// Creates a node on a host that is up and has its network configured.
     pub fn new(name: &'static str, host: Host, data: &[PathBuf], boots: u32) -> Node {
-        for place in ["config", "state", "run"] {
-            fs::create_dir_all(host.dir.join(place)).expect("create the node's places");
+        for dir in ["config", "state", "run"] {
+            fs::create_dir_all(host.dir.join(dir)).expect("create the node's directories");
         }
-        for place in data {
-            let own = host
+        for dir in data {
+            let backing = host
                 .dir
-                .join(place.file_name().expect("a directory has a name"));
-            fs::create_dir_all(&own).expect("create what is replicated");
-            // The same path on both nodes, another directory.
-            host.run([Path::new("mount"), Path::new("--bind"), &own, place]);
+                .join(dir.file_name().expect("a directory has a name"));
+            fs::create_dir_all(&backing).expect("create the replicated directory");
+            // The path is the same on both nodes, but each has its own directory behind it.
+            host.run([Path::new("mount"), Path::new("--bind"), &backing, dir]);
         }
         Node {
             name,
             host,
             data: data.to_owned(),
-            small: false,
+            has_small_disk: false,
             boots,
-            older: false,
+            uses_old_protocol: false,
             log: None,
             daemon: None,
         }
     }
 
-    /// Writes its configuration.
-    pub fn configure(&self, setup: &setup::Setup, places: &setup::Places) {
-        setup::write(setup, places);
+    /// Writes the node's configuration and creates its replicated directories.
+    pub fn configure(&self, setup: &setup::Setup, paths: &setup::Layout) {
+        setup::write(setup, paths);
         for number in 0..setup.modules {
-            for directory in setup::directories(setup, &self.all_bare(), number) {
-                fs::create_dir_all(directory).expect("create what is replicated");
+            for directory in setup::directories(setup, &self.backing_dirs(), number) {
+                fs::create_dir_all(directory).expect("create the replicated directory");
             }
         }
     }
 
-    fn place(&self, name: &str) -> PathBuf {
+    fn dir_path(&self, name: &str) -> PathBuf {
         self.host.dir.join(name)
     }
 
-    /// Starts the daemon and waits until it says that it is ready.
+    /// Starts the daemon and waits until it reports that it is ready.
     pub fn start_daemon(&mut self) {
         let path = self
             .host
@@ -99,37 +101,42 @@ impl Node {
             "UNDERSTUDY_TEST_BOOT_ID",
             format!("{}-{}", self.name, self.boots),
         );
-        if self.older {
+        if self.uses_old_protocol {
             command.env("UNDERSTUDY_TEST_PROTOCOL_VERSION", "1");
         }
-        for place in ["config", "state", "run"] {
-            command.arg(format!("--{place}")).arg(self.place(place));
+        for dir in ["config", "state", "run"] {
+            command.arg(format!("--{dir}")).arg(self.dir_path(dir));
         }
         command
             .args(["daemon", "--node", self.name])
             .stdin(Stdio::null());
-        let errors = self.log.map_or_else(
+        let stderr = self.log.map_or_else(
             || log.try_clone().expect("share the log").into(),
-            |unread| unread(),
+            |make_stderr| make_stderr(),
         );
-        command.stdout(log).stderr(errors);
+        command.stdout(log).stderr(stderr);
         self.daemon = Some(command.spawn().expect("run nsenter"));
         assert!(
-            wait_for(PATIENCE, || (ready() > before).then_some(())).is_some(),
-            "{}: the daemon does not start",
+            wait_for(DEFAULT_TIMEOUT, || (ready() > before).then_some(())).is_some(),
+            "{}: the daemon did not become ready",
             self.name
         );
     }
 
-    /// Asks the daemon.
-    pub fn ask(&self, verb: &str, args: &Value) -> Result<Value, String> {
-        self.ask_within(verb, args, ORDER)
+    /// Sends a request to the daemon with the default timeout.
+    pub fn request(&self, verb: &str, args: &Value) -> Result<Value, String> {
+        self.request_with_timeout(verb, args, REQUEST_TIMEOUT)
     }
 
     /// Sends a request to the daemon, and fails if there is no response within `timeout`.
-    pub fn ask_within(&self, verb: &str, args: &Value, timeout: Duration) -> Result<Value, String> {
+    pub fn request_with_timeout(
+        &self,
+        verb: &str,
+        args: &Value,
+        timeout: Duration,
+    ) -> Result<Value, String> {
         control::call(
-            &self.host.view(&self.place("run/node")),
+            &self.host.view(&self.dir_path("run/node")),
             "daemon",
             verb,
             args,
@@ -137,9 +144,10 @@ impl Node {
         )
     }
 
-    /// The run directory is a small file system in memory from now on, as on a real server. Before the daemon starts.
-    pub fn small_run(&self) {
-        let run = self.place("run");
+    /// Mounts a small tmpfs on the run directory, as on a real server. Call this before the daemon
+    /// starts.
+    pub fn mount_small_run_dir(&self) {
+        let run = self.dir_path("run");
         self.host.run([
             "mount",
             "-t",
@@ -151,53 +159,54 @@ impl Node {
         ]);
     }
 
-    /// The state directory is a small disk, which lives through reboots. Before the daemon starts, after each boot.
-    pub fn small_state(&self) {
-        let image = self.place("state.img");
+    /// Mounts a small disk, which survives reboots, on the state directory. Call this after each
+    /// boot, before the daemon starts.
+    pub fn mount_small_state_dir(&self) {
+        let image = self.dir_path("state.img");
         if image.exists() {
             self.host.run([
                 Path::new("mount"),
                 Path::new("-o"),
                 Path::new("loop"),
                 &image,
-                &self.place("state"),
+                &self.dir_path("state"),
             ]);
         } else {
             self.host.small_disk("state", "ext4", 8);
         }
     }
 
-    /// Fills the run directory to the last byte.
+    /// Fills the file system of the run directory completely.
     pub fn fill_run(&self) {
         self.fill("run");
     }
 
-    /// The same of any of its places.
-    pub fn fill(&self, place: &str) {
-        fill(&self.host.view(&self.place(place)));
+    /// Fills the file system of the named node directory completely.
+    pub fn fill(&self, dir: &str) {
+        fill(&self.host.view(&self.dir_path(dir)));
     }
 
-    /// A command of the node's operator, which must succeed; what it prints.
-    pub fn operate<S: AsRef<str>>(&self, words: impl IntoIterator<Item = S>) -> String {
-        self.host.run(self.command_line(words))
+    /// Runs an `understudy` command on this node and returns its output. Panics if it fails.
+    pub fn run_cli<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> String {
+        self.host.run(self.command_line(arguments))
     }
 
-    /// The same, whatever comes of it: its code, and all that it printed.
-    pub fn try_operate<S: AsRef<str>>(
+    /// Runs an `understudy` command on this node, and returns its exit code and all its output.
+    pub fn try_run_cli<S: AsRef<str>>(
         &self,
-        words: impl IntoIterator<Item = S>,
+        arguments: impl IntoIterator<Item = S>,
     ) -> (Option<i32>, String) {
-        let output = self.host.try_run(self.command_line(words));
+        let output = self.host.try_run(self.command_line(arguments));
         let text = [output.stdout, output.stderr]
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .concat();
         (output.status.code(), text)
     }
 
-    /// Says `invite` with these words, and waits for the code; what the other machine has to say.
-    pub fn invite(&self, words: &[&str]) -> Invitation {
-        let words = ["invite", "--json"].iter().chain(words);
-        let line = self.command_line(words);
+    /// Runs `invite` with these arguments and waits until it has printed the invitation.
+    pub fn invite(&self, arguments: &[&str]) -> Invitation {
+        let arguments = ["invite", "--json"].iter().chain(arguments);
+        let line = self.command_line(arguments);
         let mut child = self
             .host
             .command(&line[0])
@@ -206,13 +215,14 @@ impl Node {
             .stdout(Stdio::piped())
             .spawn()
             .expect("run nsenter");
-        let mut said = String::new();
+        let mut output = String::new();
         let mut out = BufReader::new(child.stdout.take().expect("stdout is piped"));
-        out.read_line(&mut said).expect("read what it says");
-        let said: Value = serde_json::from_str(&said).expect("an invitation");
-        let command = said["command"]
+        out.read_line(&mut output)
+            .expect("read the output of invite");
+        let output: Value = serde_json::from_str(&output).expect("parse the invitation");
+        let command = output["command"]
             .as_str()
-            .expect("a command")
+            .expect("the invitation contains a command")
             .split(' ')
             .skip(1)
             .map(str::to_owned)
@@ -224,9 +234,9 @@ impl Node {
         }
     }
 
-    /// Follows an invitation, under its own name.
+    /// Joins the cluster with `invitation`, under this node's name.
     pub fn join(&self, invitation: &Invitation) -> String {
-        self.operate(
+        self.run_cli(
             invitation
                 .command
                 .iter()
@@ -235,26 +245,30 @@ impl Node {
         )
     }
 
-    fn command_line<S: AsRef<str>>(&self, words: impl IntoIterator<Item = S>) -> Vec<String> {
-        let places = ["config", "state", "run"]
-            .map(|name| [format!("--{name}"), self.place(name).display().to_string()]);
-        let words = words.into_iter().map(|word| word.as_ref().to_owned());
+    fn command_line<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Vec<String> {
+        let paths = ["config", "state", "run"].map(|name| {
+            [
+                format!("--{name}"),
+                self.dir_path(name).display().to_string(),
+            ]
+        });
+        let arguments = arguments.into_iter().map(|word| word.as_ref().to_owned());
         std::iter::once(understudy().display().to_string())
-            .chain(words)
-            .chain(places.concat())
+            .chain(arguments)
+            .chain(paths.concat())
             .collect()
     }
 
-    /// An order about the module, which must be carried out.
-    pub fn order(&self, verb: &str, mut args: Value) -> Value {
+    /// Sends a request about the module to the daemon. Panics if it fails.
+    pub fn module_request(&self, verb: &str, mut args: Value) -> Value {
         args["module"] = json!(MODULE);
-        self.ask(verb, &args)
-            .unwrap_or_else(|why| panic!("{}: {verb}: {why}", self.name))
+        self.request(verb, &args)
+            .unwrap_or_else(|err| panic!("{}: {verb}: {err}", self.name))
     }
 
-    /// The codes of the module's events here, oldest first.
-    pub fn codes(&self) -> Vec<String> {
-        let log = self.order("log", json!({ "count": 1000 }));
+    /// Returns the reason codes of the module's events on this node, oldest first.
+    pub fn reason_codes(&self) -> Vec<String> {
+        let log = self.module_request("log", json!({ "count": 1000 }));
         let events = log["events"].as_array().cloned().unwrap_or_default();
         events
             .iter()
@@ -262,223 +276,234 @@ impl Node {
             .collect()
     }
 
-    /// The same on this node only.
-    pub fn order_here(&self, verb: &str) -> Value {
-        self.order(verb, json!({ "node": self.name }))
+    /// Sends a request about the module that applies only to this node.
+    pub fn local_module_request(&self, verb: &str) -> Value {
+        self.module_request(verb, json!({ "node": self.name }))
     }
 
-    /// What the daemon shows of the module; null while it does not answer.
-    pub fn shown(&self) -> Value {
-        self.ask("status", &json!({ "module": MODULE }))
+    /// Returns the module's status from the daemon, or null if the daemon does not respond.
+    pub fn module_status(&self) -> Value {
+        self.request("status", &json!({ "module": MODULE }))
             .map_or(Value::Null, |status| status["modules"][0].clone())
     }
 
-    /// The module's state here.
+    /// Returns the module's state on this node.
     pub fn state(&self) -> String {
-        self.shown()["state"]
+        self.module_status()["state"]
             .as_str()
             .unwrap_or_default()
             .to_owned()
     }
 
-    /// Waits until `fits` says so of what is shown.
-    pub fn wait(&self, what: &str, limit: Duration, fits: impl Fn(&Value) -> bool) -> Value {
-        let end = Instant::now() + limit;
+    /// Waits until the module's status satisfies `predicate`, and returns that status.
+    pub fn wait_for_status(
+        &self,
+        description: &str,
+        timeout: Duration,
+        predicate: impl Fn(&Value) -> bool,
+    ) -> Value {
+        let deadline = Instant::now() + timeout;
         loop {
-            let shown = self.shown();
-            if fits(&shown) {
-                return shown;
+            let status = self.module_status();
+            if predicate(&status) {
+                return status;
             }
             assert!(
-                Instant::now() < end,
-                "{}: not {what} within {limit:?}: {shown:#}",
+                Instant::now() < deadline,
+                "{}: timed out after {timeout:?} waiting for {description}: {status:#}",
                 self.name
             );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// Waits for a state.
-    pub fn wait_state(&self, state: &str, limit: Duration) -> Value {
-        self.wait(state, limit, |shown| shown["state"] == state)
+    /// Waits until the module is in `state`.
+    pub fn wait_state(&self, state: &str, timeout: Duration) -> Value {
+        self.wait_for_status(state, timeout, |status| status["state"] == state)
     }
 
-    /// Waits until the module's phase is this one.
-    pub fn wait_phase(&self, phase: &str, limit: Duration) -> Value {
-        self.wait(phase, limit, |shown| shown["phase"] == phase)
+    /// Waits until the module is in `phase`.
+    pub fn wait_phase(&self, phase: &str, timeout: Duration) -> Value {
+        self.wait_for_status(phase, timeout, |status| status["phase"] == phase)
     }
 
-    /// Waits until its engine has recorded who may go on: `here`, `quorum` or `peer`. The daemon's status does not always tell.
-    pub fn wait_right(&self, right: &str, limit: Duration) {
+    /// Waits until the engine has recorded the holder of the failover lease: `here`, `quorum` or
+    /// `peer`. The daemon's status does not always show it.
+    pub fn wait_lease_holder(&self, holder: &str, timeout: Duration) {
         let view = || {
             control::call(
-                &self.host.view(&self.place("run")),
+                &self.host.view(&self.dir_path("run")),
                 MODULE,
                 "watch",
                 &json!({}),
-                ORDER,
+                REQUEST_TIMEOUT,
             )
         };
         let recorded = || {
             view()
-                .is_ok_and(|view| view["identity"]["right"] == right)
+                .is_ok_and(|view| view["identity"]["right"] == holder)
                 .then_some(())
         };
         assert!(
-            wait_for(limit, recorded).is_some(),
-            "{}: the right is not `{right}`: {:?}",
+            wait_for(timeout, recorded).is_some(),
+            "{}: the lease holder is not `{holder}`: {:?}",
             self.name,
             view()
         );
     }
 
-    fn find(&self, what: &str) -> Option<i32> {
-        let all = self.host.processes();
-        all.into_iter()
-            .find(|(_, line)| line.contains(what))
+    fn find_process(&self, pattern: &str) -> Option<i32> {
+        let processes = self.host.processes();
+        processes
+            .into_iter()
+            .find(|(_, line)| line.contains(pattern))
             .map(|(pid, _)| pid)
     }
 
-    /// The engine of the module's second directory.
-    pub fn second_engine(&self) -> Option<i32> {
-        self.find(&format!("{MODULE}:{SECOND}.engine.json"))
+    /// Returns the PID of the engine of the module's second directory.
+    pub fn second_engine_pid(&self) -> Option<i32> {
+        self.find_process(&format!("{MODULE}:{SECOND_DIRECTORY}.engine.json"))
     }
 
-    /// The module's engine; of several directories, that of any.
-    pub fn engine(&self) -> Option<i32> {
-        self.find(" engine ")
+    /// Returns the PID of the module's engine, or of any one of them if there are several
+    /// directories.
+    pub fn engine_pid(&self) -> Option<i32> {
+        self.find_process(" engine ")
     }
 
-    /// The application.
-    pub fn application(&self) -> Option<i32> {
-        self.find(" till ")
+    /// Returns the PID of the application.
+    pub fn application_pid(&self) -> Option<i32> {
+        self.find_process(" till ")
     }
 
-    /// The daemon.
-    pub fn daemon(&self) -> Option<i32> {
-        self.find(" daemon ")
+    /// Returns the PID of the daemon.
+    pub fn daemon_pid(&self) -> Option<i32> {
+        self.find_process(" daemon ")
     }
 
-    /// SIGKILL to one of them, which must be there.
-    pub fn kill(&self, which: &str) {
-        let pid = match which {
-            "engine" => self.engine(),
-            "second engine" => self.second_engine(),
-            "application" => self.application(),
-            "daemon" => self.daemon(),
+    /// Sends SIGKILL to the named process. Panics if it is not running.
+    pub fn kill(&self, process: &str) {
+        let pid = match process {
+            "engine" => self.engine_pid(),
+            "second engine" => self.second_engine_pid(),
+            "application" => self.application_pid(),
+            "daemon" => self.daemon_pid(),
             _ => None,
         };
         kill(
-            pid.unwrap_or_else(|| panic!("{}: no {which}", self.name)),
+            pid.unwrap_or_else(|| panic!("{}: no {process} is running", self.name)),
             Signal::KILL,
         );
     }
 
-    /// SIGKILL to the daemon; waits for its end.
+    /// Sends SIGKILL to the daemon and waits for it to exit.
     pub fn kill_daemon(&mut self) {
         self.kill("daemon");
         self.wait_daemon();
     }
 
-    /// SIGTERM to the daemon; waits for its end.
-    pub fn end_daemon(&mut self) {
-        kill(self.daemon().expect("the daemon runs"), Signal::TERM);
+    /// Sends SIGTERM to the daemon and waits for it to exit.
+    pub fn stop_daemon(&mut self) {
+        kill(
+            self.daemon_pid().expect("the daemon is running"),
+            Signal::TERM,
+        );
         self.wait_daemon();
     }
 
     fn wait_daemon(&mut self) {
         let mut child = self.daemon.take().expect("the daemon was started");
         assert!(
-            wait_for(PATIENCE, || child.try_wait().expect("wait for a child")).is_some(),
-            "{}: the daemon does not end",
+            wait_for(DEFAULT_TIMEOUT, || child
+                .try_wait()
+                .expect("wait for a child"))
+            .is_some(),
+            "{}: the daemon did not exit",
             self.name
         );
     }
 
-    /// SIGSTOP to everything on the host but its first process.
+    /// Sends SIGSTOP to every process on the host except its init process.
     pub fn freeze(&self) {
         self.host.inner.pause();
     }
 
-    /// SIGCONT to everything.
+    /// Sends SIGCONT to every process on the host.
     pub fn thaw(&self) {
         self.host.inner.resume();
     }
 
-    /// The host ends at once; what survives is its disk.
+    /// Stops the host instantly. Only its disk survives.
     pub fn power_off(&mut self) {
         self.host.power_off();
         if let Some(mut child) = self.daemon.take() {
             let _ = child.wait();
         }
-        let run = self.place("run");
+        let run = self.dir_path("run");
         let _ = fs::remove_dir_all(&run);
     }
 
-    /// The replicated directory (of several, the first) as it is on the disk, beneath any mount.
-    pub fn bare(&self) -> PathBuf {
-        self.all_bare().swap_remove(0)
+    /// Returns the backing path of the first replicated directory, bypassing any mount.
+    pub fn backing_dir(&self) -> PathBuf {
+        self.backing_dirs().swap_remove(0)
     }
 
-    /// The same of all.
-    pub fn all_bare(&self) -> Vec<PathBuf> {
-        let own = |place: &PathBuf| {
+    /// Returns the backing paths of all replicated directories.
+    pub fn backing_dirs(&self) -> Vec<PathBuf> {
+        let backing = |dir: &PathBuf| {
             self.host
                 .dir
-                .join(place.file_name().expect("a directory has a name"))
+                .join(dir.file_name().expect("a directory has a name"))
         };
         self.data
             .iter()
-            .map(own)
-            .map(|own| {
-                if self.small {
-                    self.host.view(&own)
+            .map(backing)
+            .map(|backing| {
+                if self.has_small_disk {
+                    self.host.view(&backing)
                 } else {
-                    own
+                    backing
                 }
             })
             .collect()
     }
 
-    /// The replicated directory (of several, the first) as the host sees it.
-    pub fn seen(&self) -> PathBuf {
+    /// Returns the first replicated directory as the host's processes see it, through any mount.
+    pub fn mounted_dir(&self) -> PathBuf {
         self.host.view(&self.data[0])
     }
 
-    /// The same of all.
-    pub fn all_seen(&self) -> Vec<PathBuf> {
-        self.data
-            .iter()
-            .map(|place| self.host.view(place))
-            .collect()
+    /// Returns all replicated directories as the host's processes see them.
+    pub fn mounted_dirs(&self) -> Vec<PathBuf> {
+        self.data.iter().map(|dir| self.host.view(dir)).collect()
     }
 
-    /// Name of its interface of that number.
+    /// Returns the name of the interface with this number.
     pub fn interface(&self, number: u8) -> String {
         nic(number)
     }
 }
 
-/// An invitation that waits for its guest.
+/// A running `invite` command that is waiting for a machine to join.
 pub struct Invitation {
-    /// The guest's words.
+    /// The arguments of the command that the joining machine must run.
     pub command: Vec<String>,
     child: Child,
     out: BufReader<ChildStdout>,
 }
 
 impl Invitation {
-    /// It was followed: the end of what it says.
-    pub fn end(mut self) -> String {
-        let mut said = String::new();
+    /// Waits for `invite` to exit successfully after the join, and returns the rest of its output.
+    pub fn finish(mut self) -> String {
+        let mut output = String::new();
         self.out
-            .read_to_string(&mut said)
-            .expect("read what it says");
+            .read_to_string(&mut output)
+            .expect("read the output of invite");
         assert!(
             self.child.wait().expect("wait for a child").success(),
-            "{said}"
+            "{output}"
         );
-        said
+        output
     }
 }
 
@@ -491,9 +516,9 @@ impl Drop for Node {
     }
 }
 
-/// Fills the file system of `place` to the last byte.
-pub fn fill(place: &Path) {
-    let name = place.join("filler");
+/// Fills the file system that contains `dir` completely.
+pub fn fill(dir: &Path) {
+    let name = dir.join("filler");
     let mut filler = fs::File::options()
         .create(true)
         .append(true)

@@ -1,4 +1,4 @@
-//! What a cluster of the scenarios is like: words of its configuration.
+//! The configurable properties of a test cluster, and the configuration files generated from them.
 
 use super::etcd::endpoints;
 use super::{MODULE, PORT};
@@ -8,58 +8,60 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Members of an etcd that is the witness.
-pub const MEMBERS: usize = 3;
+/// The number of members of an etcd quorum.
+pub const ETCD_MEMBERS: usize = 3;
 
 /// The name of the fence agent that a scenario with `[fence]` installs in the lab's directory.
 pub const FENCE_AGENT: &str = "fence-agent";
 
-/// The words that scenarios change.
+/// The settings that scenarios vary.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Detection times.
+    /// The failure detection profile.
     pub profile: &'static str,
-    /// A witness on the hub decides between isolated nodes.
+    /// True if a witness on the hub is the quorum.
     pub witness: bool,
-    /// It is no process of ours, but an etcd of three members.
+    /// True if that witness is a three-member etcd instead of `understudy witness`.
     pub etcd: bool,
-    /// An address on the hub that is pinged decides between isolated nodes.
+    /// True if a pinged address on the hub is the tiebreaker.
     pub tiebreaker: bool,
     /// The keys of `[fence]` other than `command`; `None` leaves the table out.
     pub fence: Option<&'static str>,
-    /// Times of the profile that are set, as in `[times]`.
+    /// Overrides of the profile's times, as the content of `[times]`.
     pub times: &'static str,
-    /// The module returns to `a` by itself.
+    /// True if the module fails back to node `a` automatically.
     pub failback: bool,
-    /// The directory of this node is on a file system of its own of so many megabytes.
+    /// The index of a node whose directory is on its own file system, and the size of that in
+    /// megabytes.
     pub small_disk: Option<(usize, u64)>,
-    /// Networks between the nodes: 1 or 2.
+    /// The number of networks between the nodes: 1 or 2.
     pub networks: usize,
-    /// Failures of the application that are answered by a restart in place.
+    /// The number of application failures that are handled by a restart on the same node.
     pub max_restarts: u32,
-    /// The module's check: its `on_failure`.
+    /// The `on_failure` of the module's check; `None` configures no check.
     pub check: Option<&'static str>,
     /// The subcommand of `hand` that is the module's application.
     pub application: &'static str,
-    /// Replicated directories: 1 to 3.
+    /// The number of replicated directories: 1 to 3.
     pub directories: usize,
-    /// A script moves the address: it only notes `NODE WORD ADDRESS` in `moves`, and fails on a node while `NODE.stuck` is there.
+    /// True if a script manages the virtual address. It only appends `NODE ACTION ADDRESS` to the
+    /// file `moves`, and fails on a node while `NODE.stuck` exists.
     pub scripted: bool,
-    /// When a write is acknowledged.
+    /// The module's `ack` mode.
     pub ack: &'static str,
     /// The module's `transport` key; `None` leaves it out.
     pub transport: Option<&'static str>,
-    /// Most bytes per second of a resync.
+    /// The resync rate limit.
     pub resync_max_rate: Option<&'static str>,
-    /// Modules, alike, each with a directory, an address and a port of its own.
+    /// The number of identical modules, each with its own directory, address and port.
     pub modules: usize,
-    /// This node speaks the protocol of the last version and no newer one.
-    pub older: Option<usize>,
+    /// The index of a node that supports only the previous protocol version.
+    pub old_protocol_node: Option<usize>,
 }
 
 impl Setup {
-    /// One module of one directory, one network, nobody who decides between isolated nodes.
-    pub const USUAL: Setup = Setup {
+    /// One module with one directory, one network, and no quorum.
+    pub const DEFAULT: Setup = Setup {
         profile: "lan",
         witness: false,
         etcd: false,
@@ -78,17 +80,17 @@ impl Setup {
         transport: None,
         resync_max_rate: None,
         modules: 1,
-        older: None,
+        old_protocol_node: None,
     };
 }
 
 impl Default for Setup {
     fn default() -> Setup {
-        Setup::USUAL
+        Setup::DEFAULT
     }
 }
 
-/// Name of module `number`.
+/// Returns the name of module `number`.
 pub fn name(number: usize) -> String {
     if number == 0 {
         MODULE.to_owned()
@@ -97,7 +99,8 @@ pub fn name(number: usize) -> String {
     }
 }
 
-/// What module `number` replicates; several modules have theirs in the first directory of all.
+/// Returns the replicated directories of module `number`. With several modules, each has a
+/// subdirectory of the first directory.
 pub fn directories(setup: &Setup, data: &[PathBuf], number: usize) -> Vec<PathBuf> {
     if setup.modules == 1 {
         data.to_vec()
@@ -106,78 +109,81 @@ pub fn directories(setup: &Setup, data: &[PathBuf], number: usize) -> Vec<PathBu
     }
 }
 
-/// Where its application listens.
+/// Returns the port on which the application of module `number` listens.
 pub fn port(number: usize) -> u16 {
     PORT + number as u16
 }
 
-/// The virtual address of module `number`, after that of the first.
+/// Returns the virtual address of module `number`, counted from that of the first module.
 pub fn address(first: Ipv4Addr, number: usize) -> Ipv4Addr {
     Ipv4Addr::from_bits(first.to_bits() + number as u32)
 }
 
-/// Where everything is.
-pub struct Places<'a> {
-    /// Configuration of one node.
+/// The paths and addresses used in a node's configuration.
+pub struct Layout<'a> {
+    /// The configuration directory of the node.
     pub config: &'a Path,
-    /// What is replicated: directories.
+    /// The replicated directories.
     pub data: &'a [PathBuf],
-    /// Of the cluster, and of the witness.
+    /// The key files of the cluster and of the witness.
     pub keys: [&'a Path; 2],
-    /// Per network, both nodes' addresses.
+    /// The addresses of both nodes on each network.
     pub networks: &'a [[Ipv4Addr; 2]],
-    /// The witness.
+    /// The address of the hub, where the witness runs.
     pub hub: Ipv4Addr,
     /// The virtual address.
     pub address: Ipv4Addr,
-    /// A directory for files `NODE.sick`: the check fails on that node while its file is there.
-    pub sick: &'a Path,
+    /// The directory for the files `NODE.sick`. The check fails on a node while its file exists.
+    pub control_dir: &'a Path,
 }
 
 /// Writes the configuration of a node.
-pub fn write(setup: &Setup, places: &Places) {
+pub fn write(setup: &Setup, layout: &Layout) {
     for number in 0..setup.modules {
-        write_module(setup, places, number);
+        write_module(setup, layout, number);
     }
-    fs::write(places.config.join("cluster.toml"), cluster(setup, places))
-        .expect("write cluster.toml");
+    fs::write(
+        layout.config.join("cluster.toml"),
+        cluster_toml(setup, layout),
+    )
+    .expect("write cluster.toml");
 }
 
-fn write_module(setup: &Setup, places: &Places, number: usize) {
-    let module = places.config.join("modules").join(name(number));
-    fs::create_dir_all(&module).expect("create the module's folder");
+fn write_module(setup: &Setup, layout: &Layout, number: usize) {
+    let module = layout.config.join("modules").join(name(number));
+    fs::create_dir_all(&module).expect("create the module's directory");
     fs::write(
         module.join("module.toml"),
-        module_toml(setup, places, number),
+        module_toml(setup, layout, number),
     )
     .expect("write module.toml");
     let script = format!(
         "#!/bin/sh\n[ ! -e {}/$UNDERSTUDY_NODE.sick ]\n",
-        places.sick.display()
+        layout.control_dir.display()
     );
-    executable(&module.join("well"), &script);
-    let sick = places.sick.display();
-    executable(
+    write_executable(&module.join("well"), &script);
+    let control_dir = layout.control_dir.display();
+    write_executable(
         &module.join("move"),
         &format!(
-            "#!/bin/sh\necho \"$UNDERSTUDY_NODE $1 $2\" >> {sick}/moves\n[ ! -e {sick}/$UNDERSTUDY_NODE.stuck ]\n"
+            "#!/bin/sh\necho \"$UNDERSTUDY_NODE $1 $2\" >> {control_dir}/moves\n[ ! -e {control_dir}/$UNDERSTUDY_NODE.stuck ]\n"
         ),
     );
 }
 
-fn executable(path: &Path, script: &str) {
+fn write_executable(path: &Path, script: &str) {
     fs::write(path, script).expect("write a script");
     fs::set_permissions(path, PermissionsExt::from_mode(0o755)).expect("make it executable");
 }
 
-fn cluster(setup: &Setup, places: &Places) -> String {
+fn cluster_toml(setup: &Setup, layout: &Layout) -> String {
     let mut text = format!(
         "schema = 1\nname = \"lab\"\nkey_file = \"{}\"\nprofile = \"{}\"\n",
-        places.keys[0].display(),
+        layout.keys[0].display(),
         setup.profile
     );
     for (number, name) in ["a", "b"].iter().enumerate() {
-        let addresses: Vec<String> = places
+        let addresses: Vec<String> = layout
             .networks
             .iter()
             .map(|network| format!("\"{}\"", network[number]))
@@ -190,11 +196,11 @@ fn cluster(setup: &Setup, places: &Places) -> String {
     if setup.tiebreaker {
         text += &format!(
             "\n[quorum]\nkind = \"tiebreaker\"\naddress = \"{}\"\n",
-            places.hub
+            layout.hub
         );
     }
     if let Some(keys) = setup.fence {
-        let agent = places.sick.join(FENCE_AGENT);
+        let agent = layout.control_dir.join(FENCE_AGENT);
         text += &format!("\n[fence]\ncommand = [\"{}\"]\n{keys}\n", agent.display());
     }
     if !setup.times.is_empty() {
@@ -202,24 +208,24 @@ fn cluster(setup: &Setup, places: &Places) -> String {
     }
     if setup.witness {
         text += &if setup.etcd {
-            etcd(places.hub)
+            etcd_quorum_toml(layout.hub)
         } else {
-            quorum(places.hub, places.keys[1])
+            witness_quorum_toml(layout.hub, layout.keys[1])
         };
     }
     text
 }
 
-/// The words about the witness on the hub.
-pub fn quorum(hub: Ipv4Addr, key: &Path) -> String {
+/// Returns the `[quorum]` table for the witness on the hub.
+pub fn witness_quorum_toml(hub: Ipv4Addr, key: &Path) -> String {
     format!(
         "\n[quorum]\nkind = \"witness\"\naddress = \"{hub}:7409\"\nkey_file = \"{}\"\n",
         key.display()
     )
 }
 
-fn etcd(hub: Ipv4Addr) -> String {
-    let members: Vec<String> = endpoints(hub, MEMBERS)
+fn etcd_quorum_toml(hub: Ipv4Addr) -> String {
+    let members: Vec<String> = endpoints(hub, ETCD_MEMBERS)
         .iter()
         .map(|member| format!("\"{member}\""))
         .collect();
@@ -229,11 +235,11 @@ fn etcd(hub: Ipv4Addr) -> String {
     )
 }
 
-fn module_toml(setup: &Setup, places: &Places, number: usize) -> String {
-    let data = directories(setup, places.data, number);
+fn module_toml(setup: &Setup, layout: &Layout, number: usize) -> String {
+    let data = directories(setup, layout.data, number);
     let data: Vec<String> = data
         .iter()
-        .map(|place| format!("\"{}\"", place.display()))
+        .map(|path| format!("\"{}\"", path.display()))
         .collect();
     let rate = setup
         .resync_max_rate
@@ -250,11 +256,11 @@ fn module_toml(setup: &Setup, places: &Places, number: usize) -> String {
         text += "preferred_node = \"a\"\nfailback = true\n";
     }
     data.iter()
-        .for_each(|place| text += &format!("\n[[replicate]]\ndirectory = {place}\n"));
+        .for_each(|path| text += &format!("\n[[replicate]]\ndirectory = {path}\n"));
     text += &format!(
         "\n[[virtual_ip]]\naddress = \"{}/24\"\n{}\n\
          [application]\nrun = [\"{}\", \"{}\", \"0.0.0.0:{}\", {}]\nmax_restarts = {}\n",
-        address(places.address, number),
+        address(layout.address, number),
         if setup.scripted {
             "script = \"move\"\n"
         } else {

@@ -1,19 +1,20 @@
-//! The hosts and their networks.
+//! The hosts and networks of a test cluster.
 //!
-//! Each network is a bridge on the hub with a cable to each node. The witness, the clients and everything else that both
-//! nodes reach is on the hub; a cut between the nodes alone leaves the hub to both.
+//! Each network is a bridge on the hub with a veth pair to each node. The witness, the clients and
+//! everything else that both nodes must reach run on the hub, so both still reach them when only
+//! the path between the nodes is cut.
 
 use super::client::Clients;
 use super::etcd::Etcd;
+use super::ledger_server::read_all;
 use super::node::Node;
-use super::setup::{MEMBERS, Places, Setup, quorum};
-use super::till::read_all;
-use super::{MODULE, PORT, SECOND, Watch};
-use crate::engine::{Engine, Start, wait_for};
+use super::setup::{ETCD_MEMBERS, Layout, Setup, witness_quorum_toml};
+use super::{MODULE, PORT, SECOND_DIRECTORY, VipMonitor};
+use crate::engine::{Engine, EngineBuilder, wait_for};
 use crate::hosts::{Host, new_network, nic};
 use crate::lab::Lab;
-use crate::ledger::{Notes, check_final};
-use crate::pair::make_key;
+use crate::ledger::{OpHistory, check_final};
+use crate::pair::create_key;
 use crate::tree::{Ignore, differences};
 use serde_json::json;
 use std::fs;
@@ -22,18 +23,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// For what a cluster does by itself: detection, a vote, a resync, on a busy machine.
-pub const SOON: Duration = Duration::from_secs(40);
-/// The same where a real application recovers, and a resync is one of some gigabytes on a machine that does other things too.
-const PATIENT: Duration = Duration::from_secs(240);
-/// Threads of clients.
-pub const THREADS: usize = 3;
+/// The timeout for the cluster's automatic reactions (detection, a vote, a resync) on a busy
+/// machine.
+pub const REACTION_TIMEOUT: Duration = Duration::from_secs(40);
+/// The timeout when a real application must recover and a resync may cover several gigabytes on a
+/// busy machine.
+const APPLICATION_TIMEOUT: Duration = Duration::from_secs(240);
+/// The number of client threads.
+pub const CLIENT_THREADS: usize = 3;
 
-/// One network.
+/// One network between the nodes.
 struct Network {
     number: u8,
     bridge: String,
-    /// The hub's ends of both nodes' cables, and the nodes' own.
+    /// The hub's ends of the links to both nodes. `nics` holds the nodes' ends.
     ports: [u8; 2],
     nics: [u8; 2],
 }
@@ -44,14 +47,14 @@ impl Network {
     }
 }
 
-/// What a boot of a host brings before anything runs on it.
-pub type Boot = Box<dyn Fn(&Host) + Send>;
+/// A hook that prepares a host after each boot, before anything runs on it.
+pub type BootHook = Box<dyn Fn(&Host) + Send>;
 
-/// Everything.
+/// A complete test cluster: two nodes, the hub and the networks.
 pub struct Site {
-    /// Its configuration.
+    /// The settings of the cluster.
     pub setup: Setup,
-    /// The third host.
+    /// The third host, which runs the bridges, the witness and the clients.
     pub hub: Host,
     /// Both nodes, `a` and `b`.
     pub nodes: [Node; 2],
@@ -60,60 +63,71 @@ pub struct Site {
     keys: [PathBuf; 2],
     data: Vec<PathBuf>,
     witness: Option<Engine>,
-    /// In its place.
+    /// The etcd cluster, if it is used instead of the witness.
     pub etcd: Option<Etcd>,
-    on_boot: Boot,
-    /// Its module was made from a template, and is in nobody's words but that template's.
-    made: bool,
-    /// For what a cluster does by itself.
-    patience: Duration,
+    on_boot: BootHook,
+    /// True if the module was created from a template, so that its configuration must not be
+    /// regenerated.
+    from_template: bool,
+    /// The timeout for the cluster's automatic reactions.
+    timeout: Duration,
 }
 
 const NAMES: [&str; 2] = ["a", "b"];
 
 impl Site {
-    /// Hosts, networks and configuration; the witness runs if there is one, daemons do not.
+    /// Creates the hosts, networks and configuration. The witness is started if there is one; the
+    /// daemons are not.
     pub fn prepare(lab: &Arc<Lab>, setup: Setup) -> Site {
-        let data = ["data", SECOND, "third"][..setup.directories]
+        let data = ["data", SECOND_DIRECTORY, "third"][..setup.directories]
             .iter()
             .map(|name| lab.dir.join(name))
             .collect();
-        let site = Site::with(lab, setup, data, Box::new(|_| ()));
+        let site = Site::build(lab, setup, data, Box::new(|_| ()));
         site.nodes.iter().for_each(|node| site.configure(node));
         site
     }
 
-    /// The same without a module, for one that is made from a ready template ([`Site::make`]) of these directories, whose last
-    /// names differ.
-    pub fn for_template(lab: &Arc<Lab>, setup: Setup, data: Vec<PathBuf>, on_boot: Boot) -> Site {
-        let mut site = Site::with(lab, setup, data, on_boot);
-        (site.made, site.patience) = (true, PATIENT);
+    /// Like [`Site::prepare`], but without a module, which is then created with
+    /// [`Site::create_from_template`]. The last path components of the directories in `data` must
+    /// differ.
+    pub fn for_template(
+        lab: &Arc<Lab>,
+        setup: Setup,
+        data: Vec<PathBuf>,
+        on_boot: BootHook,
+    ) -> Site {
+        let mut site = Site::build(lab, setup, data, on_boot);
+        (site.from_template, site.timeout) = (true, APPLICATION_TIMEOUT);
         site
     }
 
-    fn with(lab: &Arc<Lab>, setup: Setup, data: Vec<PathBuf>, on_boot: Boot) -> Site {
+    fn build(lab: &Arc<Lab>, setup: Setup, data: Vec<PathBuf>, on_boot: BootHook) -> Site {
         let hub = lab.host("hub");
         let hosts = NAMES.map(|name| lab.host(name));
         let networks: Vec<Network> = (0..setup.networks)
-            .map(|place| network(lab, &hub, &hosts, place))
+            .map(|item| create_network(lab, &hub, &hosts, item))
             .collect();
-        let keys = ["cluster", "witness"].map(|name| make_key(&lab.dir.join(name), 1));
-        data.iter().for_each(|place| {
-            fs::create_dir_all(place).expect("create the directory that hosts mount theirs on")
+        let keys = ["cluster", "witness"].map(|name| create_key(&lab.dir.join(name), 1));
+        data.iter().for_each(|item| {
+            fs::create_dir_all(item).expect("create the mount point for the replicated directory")
         });
         let mut number = 0;
         let nodes = hosts.map(|host| {
             number += 1;
             on_boot(&host);
-            let small = setup.small_disk.filter(|(which, _)| *which == number - 1);
+            let small = setup
+                .small_disk
+                .filter(|(node_index, _)| *node_index == number - 1);
             if let Some((_, megabytes)) = small {
                 host.small_disk("data", "ext4", megabytes);
             }
             let mut node = Node::new(NAMES[number - 1], host, &data, 1);
-            (node.small, node.older) = (small.is_some(), setup.older == Some(number - 1));
+            (node.has_small_disk, node.uses_old_protocol) =
+                (small.is_some(), setup.old_protocol_node == Some(number - 1));
             node
         });
-        let (lab, witness, made) = (lab.clone(), None, false);
+        let (lab, witness, from_template) = (lab.clone(), None, false);
         let mut site = Site {
             setup,
             hub,
@@ -124,32 +138,33 @@ impl Site {
             data,
             witness,
             on_boot,
-            made,
-            patience: SOON,
+            from_template,
+            timeout: REACTION_TIMEOUT,
             etcd: None,
         };
         if site.setup.witness {
-            let folder = site.hub.dir.join("keys");
-            fs::create_dir_all(&folder).expect("create the witness' keys");
-            fs::copy(&site.keys[1], folder.join("lab.key")).expect("copy the key");
+            let keys_dir = site.hub.dir.join("keys");
+            fs::create_dir_all(&keys_dir).expect("create the witness key directory");
+            fs::copy(&site.keys[1], keys_dir.join("lab.key")).expect("copy the key");
             site.start_witness();
         }
         site
     }
 
-    /// The usual: both daemons, the module serves on `a`, both in sync.
+    /// Starts a cluster in the common initial state: both daemons are running, and the module is in
+    /// sync with `a` as the primary.
     pub fn in_sync(lab: &Arc<Lab>, setup: Setup) -> Site {
         let mut site = Site::prepare(lab, setup);
         site.first_start();
         site
     }
 
-    /// The very first start, of daemons and of the module.
+    /// Starts the daemons and performs the first start of the module.
     pub fn first_start(&mut self) {
         self.nodes.iter_mut().for_each(Node::start_daemon);
-        self.nodes[0].order_here("start");
-        self.nodes[1].order_here("start");
-        self.nodes[0].order("promote", json!({ "node": "a", "accept": "first" }));
+        self.nodes[0].local_module_request("start");
+        self.nodes[1].local_module_request("start");
+        self.nodes[0].module_request("promote", json!({ "node": "a", "accept": "first" }));
         self.wait_roles(0);
     }
 
@@ -161,33 +176,38 @@ impl Site {
             .collect();
         node.configure(
             &self.setup,
-            &Places {
+            &Layout {
                 config: &node.host.dir.join("config"),
                 data: &self.data,
                 keys: [&self.keys[0], &self.keys[1]],
                 networks: &addresses,
                 hub: self.networks[0].address(9),
                 address: self.virtual_address(),
-                sick: &self.lab.dir,
+                control_dir: &self.lab.dir,
             },
         );
     }
 
-    /// Makes the module from a ready template, as the README tells a newcomer to: `init`, `invite`, `join`, `module create`, `config push`,
-    /// `promote`.
-    pub fn make(&mut self, template: &str, settings: &[String]) {
-        self.make_edited(template, settings, &[]);
+    /// Creates the module from a template with the steps of the README's quick start: `init`,
+    /// `invite`, `join`, `module create`, `config push`, `promote`.
+    pub fn create_from_template(&mut self, template: &str, settings: &[String]) {
+        self.create_from_template_with_edits(template, settings, &[]);
     }
 
-    /// Like [`Site::make`], but applies `edits`, pairs of old and new text, to the generated
-    /// `module.toml` before it is pushed.
-    pub fn make_edited(&mut self, template: &str, settings: &[String], edits: &[(&str, &str)]) {
+    /// Like [`Site::create_from_template`], but applies `edits`, pairs of old and new text, to the
+    /// generated `module.toml` before it is pushed.
+    pub fn create_from_template_with_edits(
+        &mut self,
+        template: &str,
+        settings: &[String],
+        edits: &[(&str, &str)],
+    ) {
         let [first, second] = &self.nodes;
         let configs = [first, second].map(|node| node.host.dir.join("config"));
         configs.iter().for_each(|config| {
-            fs::remove_dir_all(config).expect("make room for what `init` makes")
+            fs::remove_dir_all(config).expect("remove the configuration directory before `init`")
         });
-        first.operate([
+        first.run_cli([
             "init",
             "--name",
             "demo",
@@ -197,7 +217,7 @@ impl Site {
         if self.setup.witness {
             let file = configs[0].join("cluster.toml");
             fs::copy(&self.keys[1], configs[0].join("witness.key")).expect("copy a key");
-            let quorum = quorum(self.address(9), Path::new("witness.key"));
+            let quorum = witness_quorum_toml(self.address(9), Path::new("witness.key"));
             fs::write(
                 &file,
                 fs::read_to_string(&file).expect("read a file") + &quorum,
@@ -206,52 +226,53 @@ impl Site {
         }
         let invitation = first.invite(&[]);
         second.join(&invitation);
-        invitation.end();
+        invitation.finish();
         self.nodes.iter_mut().for_each(Node::start_daemon);
-        let mut words: Vec<String> = ["module", "create", MODULE, "--from", template]
+        let mut arguments: Vec<String> = ["module", "create", MODULE, "--from", template]
             .map(str::to_owned)
             .to_vec();
         settings
             .iter()
-            .for_each(|setting| words.extend(["--set".to_owned(), setting.clone()]));
-        self.nodes[0].operate(words);
+            .for_each(|setting| arguments.extend(["--set".to_owned(), setting.clone()]));
+        self.nodes[0].run_cli(arguments);
         let file = configs[0].join("modules").join(MODULE).join("module.toml");
         for (old, new) in edits {
             let text = fs::read_to_string(&file).expect("read module.toml");
             assert!(text.contains(old), "module.toml does not contain `{old}`");
             fs::write(&file, text.replace(old, new)).expect("write module.toml");
         }
-        self.nodes[0].operate(["config", "push"]);
-        self.nodes[0].operate(["config", "check"]);
-        self.nodes[0].operate(["promote", MODULE, "--accept", "first"]);
+        self.nodes[0].run_cli(["config", "push"]);
+        self.nodes[0].run_cli(["config", "check"]);
+        self.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
         self.wait_roles(0);
     }
 
-    /// The address that clients use.
+    /// Returns the virtual address that clients use.
     pub fn virtual_address(&self) -> Ipv4Addr {
         self.address(100)
     }
 
-    /// An address of the first network: 1 and 2 are the nodes', 9 the hub's, from 100 on they are virtual.
+    /// Returns an address in the first network: 1 and 2 are the nodes, 9 is the hub, and 100 and
+    /// above are virtual.
     pub fn address(&self, host: u8) -> Ipv4Addr {
         self.networks[0].address(host)
     }
 
-    /// Where the application of node `which` is reached whatever has the virtual address.
-    pub fn own_socket(&self, which: usize) -> SocketAddr {
-        SocketAddr::from((self.networks[0].address(which as u8 + 1), PORT))
+    /// Returns the address of the application on a node, independent of the virtual address.
+    pub fn node_socket(&self, node_index: usize) -> SocketAddr {
+        SocketAddr::from((self.networks[0].address(node_index as u8 + 1), PORT))
     }
 
-    /// Starts the witness (again).
+    /// Starts or restarts the witness.
     pub fn start_witness(&mut self) {
         if self.setup.etcd {
             match &mut self.etcd {
-                Some(etcd) => etcd.run_all(&self.hub),
+                Some(etcd) => etcd.start_members(&self.hub),
                 None => {
                     self.etcd = Some(Etcd::start(
                         &self.hub,
                         self.networks[0].address(9),
-                        MEMBERS,
+                        ETCD_MEMBERS,
                         None,
                     ))
                 }
@@ -259,68 +280,70 @@ impl Site {
             return;
         }
         let listen = format!("{}:7409", self.networks[0].address(9));
-        let folder = self.hub.dir.join("keys");
-        // The verb's first word is its directory everywhere else.
-        let start = Start::plain(&self.hub, "witness")
+        let keys_dir = self.hub.dir.join("keys");
+        // Unlike the other commands, `witness` takes no directory as its first argument.
+        let start = EngineBuilder::without_dir(&self.hub, "witness")
             .args(["--listen", &listen, "--keys"])
-            .args([&folder]);
+            .args([&keys_dir]);
         let witness = start.spawn();
         witness.wait_ready();
         self.witness = Some(witness);
     }
 
-    /// The witness ends at once; its disk stays. An etcd loses its majority.
+    /// Kills the witness, leaving its disk intact. For etcd, kills a majority of the members.
     pub fn kill_witness(&mut self) {
         if let Some(etcd) = &mut self.etcd {
-            return (1..MEMBERS).for_each(|which| etcd.kill(which));
+            return (1..ETCD_MEMBERS).for_each(|node_index| etcd.kill(node_index));
         }
-        self.witness.take().expect("the witness runs").kill();
+        self.witness.take().expect("the witness is running").kill();
     }
 
-    /// `leader` serves in sync, and the other one follows.
-    pub fn wait_roles(&self, leader: usize) {
-        self.nodes[leader].wait_phase("Prim", self.patience);
-        self.nodes[1 - leader].wait_phase("Second", self.patience);
-        // The one knows of the other, so that it could hand over.
-        self.nodes[leader].wait("able to fail over", self.patience, |shown| {
-            shown["can_fail_over"]["now"] == true
+    /// Waits until node `primary` is the in-sync primary and the other node is the secondary.
+    pub fn wait_roles(&self, primary: usize) {
+        self.nodes[primary].wait_phase("Prim", self.timeout);
+        self.nodes[1 - primary].wait_phase("Second", self.timeout);
+        // Also wait until the primary has seen the secondary's state, so that a handover is
+        // possible.
+        self.nodes[primary].wait_for_status("failover readiness", self.timeout, |status| {
+            status["can_fail_over"]["now"] == true
         });
     }
 
-    /// Waits until one of the nodes serves in sync; which.
-    pub fn wait_leader(&self) -> usize {
-        let leads = || (0..2).find(|&which| self.nodes[which].shown()["phase"] == "Prim");
-        wait_for(SOON, leads).unwrap_or_else(|| {
+    /// Waits until one of the nodes is an in-sync primary, and returns its index.
+    pub fn wait_for_primary(&self) -> usize {
+        let find_primary =
+            || (0..2).find(|&node_index| self.nodes[node_index].module_status()["phase"] == "Prim");
+        wait_for(REACTION_TIMEOUT, find_primary).unwrap_or_else(|| {
             panic!(
-                "nobody serves in sync: {:#}, {:#}",
-                self.nodes[0].shown(),
-                self.nodes[1].shown()
+                "no node became an in-sync primary: {:#}, {:#}",
+                self.nodes[0].module_status(),
+                self.nodes[1].module_status()
             )
         })
     }
 
-    /// Clients on the hub, through the virtual address.
+    /// Starts clients on the hub that connect through the virtual address.
     pub fn clients(&self, name: &str) -> Clients {
         let address = SocketAddr::from((self.virtual_address(), PORT));
         Clients::start(
-            self.hub.first_process(),
+            self.hub.init_pid(),
             address,
-            THREADS,
+            CLIENT_THREADS,
             crate::rng::seed(name),
         )
     }
 
-    /// Judges the virtual address from now on.
-    pub fn watch(&self) -> Watch {
-        Watch::start(
+    /// Starts monitoring which nodes have the virtual address.
+    pub fn watch(&self) -> VipMonitor {
+        VipMonitor::start(
             self.virtual_address(),
-            [0, 1].map(|which| self.nodes[which].host.first_process()),
+            [0, 1].map(|node_index| self.nodes[node_index].host.init_pid()),
         )
     }
 
-    /// Network `place` between the nodes is cut or mended; both still reach the hub.
-    pub fn cut_between(&self, place: usize, cut: bool) {
-        for port in self.networks[place].ports {
+    /// Cuts or restores one network between the nodes. Both nodes still reach the hub.
+    pub fn cut_between(&self, network_index: usize, cut: bool) {
+        for port in self.networks[network_index].ports {
             let isolated = if cut { "on" } else { "off" };
             self.hub.run([
                 "ip",
@@ -335,137 +358,163 @@ impl Site {
         }
     }
 
-    /// Node `which` hears nothing of network `place`, and is still heard; or hears again.
-    pub fn deafen(&self, which: usize, place: usize, deaf: bool) {
-        let (host, number) = (&self.nodes[which].host, self.networks[place].nics[which]);
-        if deaf {
-            host.deafen(number)
+    /// Drops, or stops dropping, all incoming traffic of a node on one network. Its outgoing
+    /// traffic is not affected.
+    pub fn set_inbound_blocked(&self, node_index: usize, network_index: usize, blocked: bool) {
+        let (host, number) = (
+            &self.nodes[node_index].host,
+            self.networks[network_index].nics[node_index],
+        );
+        if blocked {
+            host.block_incoming(number)
         } else {
-            host.undeafen(number)
+            host.unblock_incoming(number)
         }
     }
 
-    /// The plug of node `which` on every network, at the hub.
-    pub fn plug(&self, which: usize, up: bool) {
-        let words: Vec<String> = self
+    /// Brings a node's links up or down on every network, at the hub's end.
+    pub fn set_links_up(&self, node_index: usize, up: bool) {
+        let interfaces: Vec<String> = self
             .networks
             .iter()
-            .map(|network| nic(network.ports[which]))
+            .map(|network| nic(network.ports[node_index]))
             .collect();
-        for name in words {
+        for name in interfaces {
             self.hub
                 .run(["ip", "link", "set", &name, if up { "up" } else { "down" }]);
         }
     }
 
-    /// Node `which` hears the other one over every network.
-    pub fn networks_up(&self, which: usize) -> bool {
-        let Ok(status) = self.nodes[which].ask("status", &json!({})) else {
+    /// Returns true if the node reaches its peer over every network.
+    pub fn networks_up(&self, node_index: usize) -> bool {
+        let Ok(status) = self.nodes[node_index].request("status", &json!({})) else {
             return false;
         };
-        let peer = &status["nodes"][1 - which]["networks"];
+        let peer = &status["nodes"][1 - node_index]["networks"];
         peer.as_array().is_some_and(|networks| {
-            networks.len() == self.networks.len() && networks.iter().all(|one| one["state"] == "up")
+            networks.len() == self.networks.len()
+                && networks.iter().all(|entry| entry["state"] == "up")
         })
     }
 
-    /// Node `which` is gone: links and processes at once.
-    pub fn power_off(&mut self, which: usize) {
-        self.plug(which, false);
-        self.nodes[which].power_off();
+    /// Powers a node off: its links and processes disappear together.
+    pub fn power_off(&mut self, node_index: usize) {
+        self.set_links_up(node_index, false);
+        self.nodes[node_index].power_off();
     }
 
-    /// Node `which` boots, without its daemon.
-    pub fn boot(&mut self, which: usize) {
-        let host = self.lab.host(NAMES[which]);
+    /// Boots a node without starting its daemon.
+    pub fn boot(&mut self, node_index: usize) {
+        let host = self.lab.host(NAMES[node_index]);
         for network in &mut self.networks {
-            attach(&self.lab, &self.hub, &host, network, which);
+            attach(&self.lab, &self.hub, &host, network, node_index);
         }
         (self.on_boot)(&host);
-        let (boots, older) = (self.nodes[which].boots + 1, self.nodes[which].older);
-        self.nodes[which] = Node::new(NAMES[which], host, &self.data, boots);
-        self.nodes[which].older = older;
-        if !self.made {
-            self.configure(&self.nodes[which]);
+        let (boots, older) = (
+            self.nodes[node_index].boots + 1,
+            self.nodes[node_index].uses_old_protocol,
+        );
+        self.nodes[node_index] = Node::new(NAMES[node_index], host, &self.data, boots);
+        self.nodes[node_index].uses_old_protocol = older;
+        if !self.from_template {
+            self.configure(&self.nodes[node_index]);
         }
     }
 
-    /// The disk of node `which`, which is off, is taken out; the next boot finds an empty one.
-    pub fn take_disk(&self, which: usize, label: &str) {
-        fs::rename(&self.nodes[which].host.dir, self.disk(which, label))
-            .expect("take the disk out");
+    /// Removes the disk of a powered-off node and stores it under `label`. The next boot finds an
+    /// empty disk.
+    pub fn remove_disk(&self, node_index: usize, label: &str) {
+        fs::rename(
+            &self.nodes[node_index].host.dir,
+            self.disk(node_index, label),
+        )
+        .expect("remove the disk");
     }
 
-    /// That disk is put into node `which`, which is off and has none.
-    pub fn put_disk(&self, which: usize, label: &str) {
-        fs::rename(self.disk(which, label), &self.nodes[which].host.dir).expect("put the disk in");
+    /// Inserts the disk stored under `label` into a powered-off node that has none.
+    pub fn insert_disk(&self, node_index: usize, label: &str) {
+        fs::rename(
+            self.disk(node_index, label),
+            &self.nodes[node_index].host.dir,
+        )
+        .expect("insert the disk");
     }
 
-    fn disk(&self, which: usize, label: &str) -> PathBuf {
-        self.nodes[which]
+    fn disk(&self, node_index: usize, label: &str) -> PathBuf {
+        self.nodes[node_index]
             .host
             .dir
-            .with_file_name(format!("{}-{label}", NAMES[which]))
+            .with_file_name(format!("{}-{label}", NAMES[node_index]))
     }
 
-    /// Node `which` gets the other one's `cluster.toml`.
-    pub fn copy_configuration(&self, which: usize) {
-        let file = |which: usize| self.nodes[which].host.dir.join("config/cluster.toml");
-        fs::copy(file(1 - which), file(which)).expect("copy the configuration");
+    /// Copies the peer's `cluster.toml` to a node.
+    pub fn copy_configuration(&self, node_index: usize) {
+        let file = |node_index: usize| self.nodes[node_index].host.dir.join("config/cluster.toml");
+        fs::copy(file(1 - node_index), file(node_index)).expect("copy the configuration");
     }
 
-    /// Node `which` boots, with its daemon.
-    pub fn power_on(&mut self, which: usize) {
-        self.boot(which);
-        self.nodes[which].start_daemon();
+    /// Boots a node and starts its daemon.
+    pub fn power_on(&mut self, node_index: usize) {
+        self.boot(node_index);
+        self.nodes[node_index].start_daemon();
     }
 
-    /// Everything acknowledged is in the tree of node `which`, which serves.
-    pub fn must_hold(&self, which: usize, notes: &Notes) {
-        let verdict = check_final(notes, &read_all(&self.nodes[which].all_seen(), THREADS));
-        assert!(verdict.acknowledged > 0, "nothing was acknowledged");
-        verdict.must_be_clean();
+    /// Asserts that the mounted tree of the given primary contains every acknowledged operation.
+    pub fn assert_acked_writes_present(&self, node_index: usize, notes: &OpHistory) {
+        let result = check_final(
+            notes,
+            &read_all(&self.nodes[node_index].mounted_dirs(), CLIENT_THREADS),
+        );
+        assert!(result.acknowledged > 0, "no operation was acknowledged");
+        result.assert_clean();
     }
 
-    /// The end of a story in which `leader` serves: one node had the address at a time, if that was watched; nothing
-    /// acknowledged is missing, and both trees are equal.
-    pub fn judge(self, leader: usize, clients: Clients, watch: Option<Watch>) {
+    /// Runs the final checks of a scenario that ends with `primary` serving: at most one node had
+    /// the address at a time (if monitored), no acknowledged operation is missing, and both trees
+    /// are equal.
+    pub fn finish_and_check(self, primary: usize, clients: Clients, watch: Option<VipMonitor>) {
         let notes = clients.stop();
         if let Some(watch) = watch {
-            watch.stop().must_be_one();
+            watch.stop().assert_no_overlap();
         }
-        self.must_hold(leader, &notes);
+        self.assert_acked_writes_present(primary, &notes);
         self.finish(&notes);
     }
 
-    /// Stops the module everywhere; both trees are equal, and hold everything acknowledged.
-    pub fn finish(self, notes: &Notes) {
+    /// Stops the module on both nodes, and asserts that both trees are equal and contain every
+    /// acknowledged operation.
+    pub fn finish(self, notes: &OpHistory) {
         self.stop_everywhere();
-        self.must_be_equal();
-        check_final(notes, &read_all(&self.nodes[0].all_bare(), THREADS)).must_be_clean();
+        self.assert_trees_equal();
+        check_final(
+            notes,
+            &read_all(&self.nodes[0].backing_dirs(), CLIENT_THREADS),
+        )
+        .assert_clean();
     }
 
     /// Stops the module on both nodes.
     pub fn stop_everywhere(&self) {
-        self.nodes[0].order("stop", json!({}));
+        self.nodes[0].module_request("stop", json!({}));
         self.nodes
             .iter()
-            .for_each(|node| drop(node.wait_state("STOP", self.patience)));
+            .for_each(|node| drop(node.wait_state("STOP", self.timeout)));
     }
 
-    /// Both trees are equal, as they are on the disks.
-    pub fn must_be_equal(&self) {
-        self.must_be_equal_but(&[], &Ignore::default());
+    /// Asserts that both backing directories are equal.
+    pub fn assert_trees_equal(&self) {
+        self.assert_trees_equal_except(&[], &Ignore::default());
     }
 
-    /// The same but for that, and for what the module excludes: names that begin with one of these.
-    pub fn must_be_equal_but(&self, excluded: &[&str], ignore: &Ignore) {
-        for (one, other) in self.nodes[0]
-            .all_bare()
+    /// Like [`Site::assert_trees_equal`], but ignores the properties in `ignore` and paths that
+    /// begin with one of `excluded`.
+    pub fn assert_trees_equal_except(&self, excluded: &[&str], ignore: &Ignore) {
+        for (entry, other) in self.nodes[0]
+            .backing_dirs()
             .iter()
-            .zip(&self.nodes[1].all_bare())
+            .zip(&self.nodes[1].backing_dirs())
         {
-            let mut found = differences(one, other, ignore);
+            let mut found = differences(entry, other, ignore);
             found.retain(|line| !excluded.iter().any(|name| line.starts_with(name)));
             assert!(
                 found.is_empty(),
@@ -476,8 +525,8 @@ impl Site {
     }
 }
 
-fn network(lab: &Arc<Lab>, hub: &Host, hosts: &[Host; 2], place: usize) -> Network {
-    let bridge = format!("br{place}");
+fn create_network(lab: &Arc<Lab>, hub: &Host, hosts: &[Host; 2], network_index: usize) -> Network {
+    let bridge = format!("br{network_index}");
     hub.run([
         "ip",
         "link",
@@ -508,18 +557,18 @@ fn network(lab: &Arc<Lab>, hub: &Host, hosts: &[Host; 2], place: usize) -> Netwo
         "set",
         &network.bridge,
         "address",
-        &ethernet(&network, 9),
+        &mac_address(&network, 9),
         "up",
     ]);
-    for (which, host) in hosts.iter().enumerate() {
-        attach(lab, hub, host, &mut network, which);
+    for (node_index, host) in hosts.iter().enumerate() {
+        attach(lab, hub, host, &mut network, node_index);
     }
     network
 }
 
-fn attach(lab: &Arc<Lab>, hub: &Host, host: &Host, network: &mut Network, which: usize) {
-    let [port, own] = lab.cable(hub, host);
-    (network.ports[which], network.nics[which]) = (port, own);
+fn attach(lab: &Arc<Lab>, hub: &Host, host: &Host, network: &mut Network, node_index: usize) {
+    let [port, node_nic] = lab.create_veth_pair(hub, host);
+    (network.ports[node_index], network.nics[node_index]) = (port, node_nic);
     hub.run([
         "ip",
         "link",
@@ -533,23 +582,24 @@ fn attach(lab: &Arc<Lab>, hub: &Host, host: &Host, network: &mut Network, which:
         "ip",
         "address",
         "add",
-        &format!("{}/24", network.address(which as u8 + 1)),
+        &format!("{}/24", network.address(node_index as u8 + 1)),
         "dev",
-        &nic(own),
+        &nic(node_nic),
     ]);
     host.run([
         "ip",
         "link",
         "set",
-        &nic(own),
+        &nic(node_nic),
         "address",
-        &ethernet(network, which as u8 + 1),
+        &mac_address(network, node_index as u8 + 1),
         "up",
     ]);
 }
 
-/// The same after each boot, as a real machine's. With a new one, and a bridge that takes its own from its ports, a node and the witness
-/// could not reach each other until their old neighbour entries had expired.
-fn ethernet(network: &Network, host: u8) -> String {
+/// Returns a MAC address that is stable across boots, like that of a real machine. With random
+/// addresses, and a bridge that takes its own from its ports, a node and the witness could not
+/// reach each other until their old neighbour entries had expired.
+fn mac_address(network: &Network, host: u8) -> String {
     format!("02:77:00:00:{:02x}:{host:02x}", network.number)
 }

@@ -1,4 +1,4 @@
-//! Decides whether a round kept the promises of its `ack` mode. This module performs no I/O.
+//! Checks whether a round met the guarantees of its `ack` mode. This module performs no I/O.
 
 use super::record::{Contents, Instance, Record, Storage};
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub struct Ack {
 pub enum Impact {
     /// Replication continues.
     Harmless,
-    /// Replication stops in an orderly way, as in a swap.
+    /// Replication stops cleanly, as in a switchover.
     Orderly,
     /// Replication can stop with writes in flight.
     Abrupt,
@@ -105,7 +105,7 @@ impl Exposure {
     }
 }
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Clone, Debug)]
 pub enum Violation {
     /// An acknowledged record is missing, and the mode does not permit that.

@@ -1,8 +1,8 @@
 //! Writes records to both nodes at once and logs every acknowledgement.
 //!
-//! The client connects to each node's own address, so it also reaches a former primary that no
-//! longer has the virtual address. It never repeats a record: one without an acknowledgement may
-//! or may not be stored, and nothing is concluded from it.
+//! The client connects to each node's own address, so it also reaches a previous primary that no
+//! longer has the virtual address. It never repeats a record: one without an acknowledgement may or
+//! may not be stored, and nothing is concluded from it.
 
 use super::check::Ack;
 use super::record::{Instance, LOGS, Record, Request, Response, Storage};

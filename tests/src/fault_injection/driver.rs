@@ -36,9 +36,9 @@ pub struct Options {
     pub seed: u64,
     /// The mode that the module is configured with.
     pub ack: AckMode,
-    /// The mode whose promises are checked. It differs from `ack` only in controls.
+    /// The mode whose guarantees are checked. It differs from `ack` only in negative controls.
     pub promised_ack: AckMode,
-    /// False only in controls.
+    /// False only in negative controls.
     pub has_witness: bool,
     pub directories: usize,
     /// The run ends with the round in which this many faults have been applied.
@@ -125,13 +125,14 @@ pub fn run(lab: &Arc<Lab>, options: Options) {
             driver.run_round(&generate_round(options.seed, round, options.directories));
         if !violations.is_empty() {
             driver.log(format_args!("failed after {}", driver.statistics));
-            let shown = violations.iter().take(MAX_REPORTED_VIOLATIONS);
+            let reported = violations.iter().take(MAX_REPORTED_VIOLATIONS);
             panic!(
                 "round {round} has {} violations:\n{}replay it with UNDERSTUDY_SEED={} \
                  UNDERSTUDY_FAULT_ACK={} UNDERSTUDY_FAULT_ROUND={round} \
                  UNDERSTUDY_FAULT_DIRECTORIES={}",
                 violations.len(),
-                shown.fold(String::new(), |text, one| text + &format!("  {one:?}\n")),
+                reported.fold(String::new(), |text, violation| text
+                    + &format!("  {violation:?}\n")),
                 options.seed,
                 options.ack.as_str(),
                 options.directories,
@@ -158,7 +159,7 @@ impl Driver {
     /// Starts the cluster and waits until it is in sync.
     pub fn start(lab: &Arc<Lab>, options: Options) -> Driver {
         let rig = Rig::start(lab, options.ack, options.directories, options.has_witness);
-        let network = format!("/proc/{}/ns/net", rig.site.hub.first_process());
+        let network = format!("/proc/{}/ns/net", rig.site.hub.init_pid());
         let mut driver = Driver {
             round: options.first_round,
             options,
@@ -178,13 +179,13 @@ impl Driver {
     pub fn run_round(&mut self, steps: &[Step]) -> Vec<Violation> {
         let primary = self.rig.site.nodes[self.rig.primary].name;
         self.log(format_args!("Primary is {primary}; schedule: {steps:?}"));
-        let servers = [0, 1].map(|node| self.rig.site.own_socket(node));
-        let began = self.client.now();
+        let servers = [0, 1].map(|node| self.rig.site.node_socket(node));
+        let started_at = self.client.now();
         self.client
             .start(servers, self.round, self.options.directories);
         self.await_acks(
             self.rig.primary,
-            began,
+            started_at,
             WARM_UP_RECORDS,
             Duration::from_secs(20),
         );

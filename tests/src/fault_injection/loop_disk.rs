@@ -66,7 +66,7 @@ impl LoopDisk {
     /// Detaches every mount of the file system, including bind mounts.
     pub fn unmount(&self, host: &Host) {
         let number = format!("{}:{}", major(self.number()), minor(self.number()));
-        let table = format!("/proc/{}/mountinfo", host.first_process());
+        let table = format!("/proc/{}/mountinfo", host.init_pid());
         loop {
             let mounts = fs::read_to_string(&table).expect("read the mount table");
             let target = mounts.lines().rev().find_map(|line| {

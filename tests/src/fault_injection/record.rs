@@ -68,7 +68,7 @@ pub fn round_directory(root: &Path, round: u64) -> PathBuf {
 pub fn encode(id: u64) -> Vec<u8> {
     let mut rng = Rng::new(id);
     std::iter::once(id)
-        .chain(std::iter::repeat_with(|| rng.number()))
+        .chain(std::iter::repeat_with(|| rng.next_u64()))
         .take(RECORD_SIZE / 8)
         .flat_map(u64::to_le_bytes)
         .collect()

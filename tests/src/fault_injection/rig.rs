@@ -52,13 +52,13 @@ impl Status {
 
     /// Returns the transition that is in progress, if any.
     pub fn transition(&self) -> Option<Transition> {
-        let of_node = |module: &Value| match module["phase"].as_str()? {
+        let node_transition = |module: &Value| match module["phase"].as_str()? {
             "HandStop" | "HandSeal" | "HandOffer" => Some(Transition::Handover),
             "Asking" | "Promoting" | "Starting" => Some(Transition::Takeover),
             "Joining" if module["session"] == true => Some(Transition::Resync),
             _ => None,
         };
-        self.0.iter().filter_map(of_node).max()
+        self.0.iter().filter_map(node_transition).max()
     }
 }
 
@@ -108,7 +108,7 @@ pub struct Rig {
 }
 
 impl Rig {
-    /// Creates the cluster and promotes node 0. It does not wait for the first copy.
+    /// Creates the cluster and promotes node 0. It does not wait for the initial sync.
     pub fn start(lab: &Arc<Lab>, ack: AckMode, directories: usize, has_witness: bool) -> Rig {
         let setup = Setup {
             witness: has_witness,
@@ -145,9 +145,9 @@ impl Rig {
             },
         };
         (0..2).for_each(|node| rig.start_system(node));
-        rig.site.nodes[0].operate(["promote", MODULE, "--accept", "first"]);
+        rig.site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
         // This is the default except with `ack = "async"`, where no takeover would happen.
-        rig.site.nodes[0].operate(["failover", "on", MODULE]);
+        rig.site.nodes[0].run_cli(["failover", "on", MODULE]);
         rig
     }
 
@@ -170,7 +170,7 @@ impl Rig {
                 return Value::Null;
             }
             self.site.nodes[node]
-                .ask_within("status", &json!({ "module": MODULE }), STATUS_TIMEOUT)
+                .request_with_timeout("status", &json!({ "module": MODULE }), STATUS_TIMEOUT)
                 .map_or(Value::Null, |mut status| status["modules"][0].take())
         }))
     }
@@ -314,7 +314,7 @@ impl Rig {
             self.site.nodes[node].freeze();
         }
         for &node in nodes {
-            self.site.plug(node, false);
+            self.site.set_links_up(node, false);
         }
         for &node in nodes {
             let (machine, host) = (&self.machines[node], &self.site.nodes[node].host);
@@ -453,8 +453,9 @@ impl Rig {
         };
         self.operate(node, &command("stop"));
         let is_stopped = || {
-            (self.status().0[node]["state"] == "STOP" && self.site.nodes[node].engine().is_none())
-                .then_some(())
+            (self.status().0[node]["state"] == "STOP"
+                && self.site.nodes[node].engine_pid().is_none())
+            .then_some(())
         };
         if poll(Duration::from_secs(5), is_stopped).is_none() {
             return;
@@ -471,7 +472,7 @@ impl Rig {
 impl Rig {
     /// Drops `traffic` until [`Rig::unblock`] is called with the same `name`.
     pub fn block(&mut self, name: &str, traffic: &[Traffic]) {
-        let address = |node: usize| self.site.own_socket(node).ip();
+        let address = |node: usize| self.site.node_socket(node).ip();
         let [mut forward, mut input, mut output] = [const { String::new() }; 3];
         for &traffic in traffic {
             match traffic {
@@ -508,7 +509,7 @@ impl Rig {
     /// Runs a command on a node and returns true if it succeeded. Failures are printed.
     pub fn operate(&self, node: usize, arguments: &[&str]) -> bool {
         let node = &self.site.nodes[node];
-        let (code, output) = node.try_operate(arguments);
+        let (code, output) = node.try_run_cli(arguments);
         if code != Some(0) {
             let command = arguments.join(" ");
             eprintln!("    {}: `{command}`: {}", node.name, output.trim());
@@ -540,7 +541,7 @@ impl Rig {
 
     /// Runs `understudy sync` and returns true if both nodes have flushed everything.
     pub fn flush_both_nodes(&self, primary: usize) -> bool {
-        let (_, output) = self.site.nodes[primary].try_operate(["sync", MODULE, "--json"]);
+        let (_, output) = self.site.nodes[primary].try_run_cli(["sync", MODULE, "--json"]);
         serde_json::from_str::<Value>(&output).is_ok_and(|result| result["nodes"] == 2)
     }
 

@@ -41,7 +41,7 @@ pub enum Step {
 /// Returns the steps of round `number`. Every fault in it is also healed.
 pub fn generate_round(seed: u64, number: u64, directories: usize) -> Vec<Step> {
     let mut generator = Generator {
-        rng: Rng::new(Rng::new(seed).number() ^ Rng::new(!number).number()),
+        rng: Rng::new(Rng::new(seed).next_u64() ^ Rng::new(!number).next_u64()),
         directories,
         steps: Vec::new(),
         active: Vec::new(),

@@ -1,8 +1,11 @@
-//! The application of a history. Three parts of the tree: `calm`, where every change is made in a plain directory as
-//! well; `durable`, registers that are flushed; `storm`, where threads change everything at once.
+//! The workload of a history. It uses three parts of the tree:
+//!
+//! - `calm`: every change is also applied to a plain reference directory.
+//! - `durable`: versioned registers that are flushed.
+//! - `storm`: several threads make concurrent random changes.
 
 use crate::rng::Rng;
-use crate::storm::{Actor, Shape, grow, is_never};
+use crate::storm::{Actor, Shape, generate_tree, is_mount_error};
 use crate::tree::{Ignore, differences};
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -21,38 +24,39 @@ const SHAPE: Shape = Shape {
     allocate: false,
 };
 const REGISTERS: usize = 6;
-const BODY: usize = 4096;
+const REGISTER_SIZE: usize = 4096;
 
-/// Versions of a register.
+/// The version numbers of one register.
 #[derive(Clone, Copy, Default)]
 pub struct Register {
-    /// The highest number used so far.
+    /// The highest version used so far.
     last: u64,
-    /// May be there: it was written, or tried.
-    high: u64,
+    /// The highest version that may be present, because its write was at least attempted.
+    highest_attempted: u64,
     acknowledged: u64,
     flushed: u64,
 }
 
-pub struct App {
-    /// The replicated directory, where it is mounted now.
+pub struct Workload {
+    /// The current mount point of the replicated directory.
     root: PathBuf,
-    /// The plain directory.
-    shadow: PathBuf,
-    /// Number of the calm tree; a new one begins where nobody knows what became of the last change.
-    tree: u32,
+    /// The plain reference directory.
+    reference: PathBuf,
+    /// The number of the current `calm` tree. A new tree is started when the outcome of the last
+    /// change is unknown.
+    tree_number: u32,
     actors: Option<[Actor; 2]>,
     registers: [Register; REGISTERS],
     rng: Rng,
     storm: Option<(Arc<AtomicBool>, Vec<JoinHandle<()>>)>,
 }
 
-impl App {
-    pub fn new(shadow: PathBuf, rng: Rng) -> App {
-        App {
+impl Workload {
+    pub fn new(reference: PathBuf, rng: Rng) -> Workload {
+        Workload {
             root: PathBuf::new(),
-            shadow,
-            tree: 0,
+            reference,
+            tree_number: 0,
             actors: None,
             registers: Default::default(),
             rng,
@@ -60,76 +64,77 @@ impl App {
         }
     }
 
-    /// The directory is mounted here from now on.
-    pub fn open(&mut self, root: PathBuf) {
-        if let Some([actor, shadow]) = &mut self.actors {
-            actor.move_to(root.join(format!("calm{}", self.tree)));
-            shadow.move_to(self.shadow.join(format!("calm{}", self.tree)));
+    /// Continues with the directory mounted at `root`.
+    pub fn set_root(&mut self, root: PathBuf) {
+        if let Some([actor, reference]) = &mut self.actors {
+            actor.move_to(root.join(format!("calm{}", self.tree_number)));
+            reference.move_to(self.reference.join(format!("calm{}", self.tree_number)));
         }
         self.root = root;
     }
 
-    /// Begins another calm tree: what the last one should be is not known any more.
-    fn begin(&mut self) -> io::Result<()> {
+    /// Starts a new `calm` tree, because the expected content of the previous one is no longer
+    /// known.
+    fn start_new_tree(&mut self) -> io::Result<()> {
         self.actors = None;
-        crate::lab::remove_tree(&self.shadow.join(format!("calm{}", self.tree)));
-        self.tree += 1;
-        let seed = self.rng.number();
-        let name = format!("calm{}", self.tree);
-        let roots = [self.root.join(&name), self.shadow.join(&name)];
+        crate::lab::remove_tree(&self.reference.join(format!("calm{}", self.tree_number)));
+        self.tree_number += 1;
+        let seed = self.rng.next_u64();
+        let name = format!("calm{}", self.tree_number);
+        let roots = [self.root.join(&name), self.reference.join(&name)];
         fs::create_dir_all(self.root.join("durable"))?;
         File::open(&self.root)?.sync_all()?;
-        roots.iter().try_for_each(|root| furnish(root, seed))?;
+        roots.iter().try_for_each(|root| populate(root, seed))?;
         self.actors = Some(roots.map(|root| Actor::new(root, SHAPE, Rng::new(seed))));
         Ok(())
     }
 
-    /// Whether the plain directory is known to be what `calm` should be.
-    pub fn is_certain(&self) -> bool {
+    /// Returns true if the reference directory is known to hold the expected content of `calm`.
+    pub fn has_valid_reference(&self) -> bool {
         self.actors.is_some()
     }
 
-    /// Makes `count` changes; an error when the mount is gone.
-    pub fn work(&mut self, count: u64) -> io::Result<()> {
+    /// Makes `count` changes. Fails if the mount has disappeared.
+    pub fn make_changes(&mut self, count: u64) -> io::Result<()> {
         for _ in 0..count {
             if self.actors.is_none() {
-                self.begin()?;
+                self.start_new_tree()?;
             }
             if self.rng.one_in(8) {
                 self.write_register()?;
             }
-            let Some([actor, shadow]) = &mut self.actors else {
+            let Some([actor, reference]) = &mut self.actors else {
                 continue;
             };
-            let (kind, here) = actor.try_act();
-            if let Err(why) = here.as_ref()
-                && is_never(why)
+            let (kind, on_mount) = actor.try_act();
+            if let Err(err) = on_mount.as_ref()
+                && is_mount_error(err)
             {
                 self.actors = None;
-                return here;
+                return on_mount;
             }
-            let (_, there) = shadow.try_act();
-            // Which of several errors is `model`'s business.
-            if here.is_ok() != there.is_ok() {
-                let (path, found) = (
-                    actor.last().display().to_string(),
+            let (_, on_reference) = reference.try_act();
+            // Compare only success and failure. The `model` tests check the exact error codes.
+            if on_mount.is_ok() != on_reference.is_ok() {
+                let (path, diffs) = (
+                    actor.last_path().display().to_string(),
                     self.missing_acknowledged(&self.root),
                 );
                 panic!(
-                    "change {kind} at {path}: {here:?} on the mount, {there:?} on the plain directory; they differ in {found:#?}"
+                    "change {kind} at {path}: {on_mount:?} on the mount, {on_reference:?} on the reference directory; differences: {diffs:#?}"
                 );
             }
         }
         Ok(())
     }
 
-    /// A register gets its next version, in place or as a new file, flushed mostly.
+    /// Writes the next version of a register, in place or by rename, and usually flushes it.
     fn write_register(&mut self) -> io::Result<()> {
         let n = self.rng.below(REGISTERS as u64) as usize;
         let path = self.root.join(format!("durable/{n}"));
         let version = self.registers[n].last + 1;
         let body = encode(n, version);
-        (self.registers[n].last, self.registers[n].high) = (version, version);
+        (self.registers[n].last, self.registers[n].highest_attempted) = (version, version);
         if self.rng.one_in(3) {
             let new = path.with_extension("new");
             let file = OpenOptions::new()
@@ -141,9 +146,9 @@ impl App {
             file.sync_all()?;
             fs::rename(&new, &path)?;
             self.registers[n].acknowledged = version;
-            File::open(path.parent().expect("it has one"))?.sync_all()?;
+            File::open(path.parent().expect("the path has a parent"))?.sync_all()?;
         } else {
-            let fresh = !path.exists();
+            let is_new = !path.exists();
             let file = OpenOptions::new()
                 .write(true)
                 .create(true)
@@ -155,34 +160,34 @@ impl App {
                 return Ok(());
             }
             file.sync_data()?;
-            if fresh {
-                File::open(path.parent().expect("it has one"))?.sync_all()?;
+            if is_new {
+                File::open(path.parent().expect("the path has a parent"))?.sync_all()?;
             }
         }
         self.registers[n].flushed = version;
         Ok(())
     }
 
-    /// Starts threads that change `storm`.
+    /// Starts threads that make random changes in `storm`.
     pub fn start_storm(&mut self, threads: u64) -> io::Result<()> {
         let stop = Arc::new(AtomicBool::new(false));
         let root = self.root.join("storm");
         if !root.join("big").exists() {
             let _ = fs::remove_dir_all(&root);
-            furnish(&root, self.rng.number())?;
+            populate(&root, self.rng.next_u64())?;
         }
         let workers = (0..threads)
             .map(|_| {
                 let (stop, mut actor) = (
                     stop.clone(),
-                    Actor::new(root.clone(), SHAPE, Rng::new(self.rng.number())),
+                    Actor::new(root.clone(), SHAPE, Rng::new(self.rng.next_u64())),
                 );
                 std::thread::spawn(move || {
                     while !stop.load(Relaxed) {
-                        if let (_, Err(why)) = actor.try_act()
-                            && is_never(&why)
+                        if let (_, Err(err)) = actor.try_act()
+                            && is_mount_error(&err)
                         {
-                            // The mount is gone: nothing more to do until somebody says so.
+                            // The mount has disappeared, so this thread has nothing more to do.
                             return;
                         }
                         std::thread::sleep(Duration::from_micros(200));
@@ -194,52 +199,56 @@ impl App {
         Ok(())
     }
 
-    /// Closes what is open in the mount, so that it can go.
+    /// Closes all files in the mount, so that it can be unmounted.
     pub fn close(&mut self) {
         self.stop_storm();
-        self.open(self.root.clone());
+        self.set_root(self.root.clone());
     }
 
-    /// Ends the storm. The mount must be there, or its engine dead: not hanging.
+    /// Stops the storm threads. The engine must be running or dead, because a hung engine would
+    /// block them.
     pub fn stop_storm(&mut self) {
         if let Some((stop, workers)) = self.storm.take() {
             stop.store(true, Relaxed);
             for worker in workers {
-                worker.join().expect("a thread of the storm panicked");
+                worker.join().expect("a storm thread panicked");
             }
         }
     }
 
-    /// What is missing of what was flushed, in the tree at `root`.
+    /// Describes the flushed register versions that are missing from the tree at `root`.
     pub fn missing_flushed(&self, root: &Path) -> io::Result<Vec<String>> {
         let mut missing = Vec::new();
         for (n, register) in self.registers.iter().enumerate() {
-            let seen = read_register(root, n)?;
-            if !seen.is_some_and(|version| (register.flushed..=register.high).contains(&version)) {
+            let observed = read_register(root, n)?;
+            if !observed.is_some_and(|version| {
+                (register.flushed..=register.highest_attempted).contains(&version)
+            }) {
                 missing.push(format!(
-                    "register {n} is at {seen:?}, flushed {}, written {}",
-                    register.flushed, register.high
+                    "register {n} is at {observed:?}, flushed {}, written {}",
+                    register.flushed, register.highest_attempted
                 ));
             }
         }
         Ok(missing)
     }
 
-    /// The registers as they are expected now, for [`App::missing_registers`] later.
+    /// Returns the current expectations, for a later call of [`Workload::missing_registers`].
     pub fn registers(&self) -> Vec<Register> {
         self.registers.to_vec()
     }
 
-    /// What is missing in the tree at `root` of these registers.
+    /// Describes the acknowledged versions of `registers` that are missing from the tree at `root`.
     pub fn missing_registers(registers: &[Register], root: &Path) -> Vec<String> {
         let mut missing = Vec::new();
         for (n, register) in registers.iter().enumerate() {
-            let seen = read_register(root, n).unwrap_or_else(|why| panic!("register {n}: {why}"));
-            if !seen
-                .is_some_and(|version| (register.acknowledged..=register.high).contains(&version))
-            {
+            let observed =
+                read_register(root, n).unwrap_or_else(|err| panic!("register {n}: {err}"));
+            if !observed.is_some_and(|version| {
+                (register.acknowledged..=register.highest_attempted).contains(&version)
+            }) {
                 missing.push(format!(
-                    "register {n} is at {seen:?}, acknowledged {}",
+                    "register {n} is at {observed:?}, acknowledged {}",
                     register.acknowledged
                 ));
             }
@@ -247,17 +256,17 @@ impl App {
         missing
     }
 
-    /// What is missing of what was acknowledged, in the tree at `root`.
+    /// Describes the acknowledged changes that are missing from the tree at `root`.
     pub fn missing_acknowledged(&self, root: &Path) -> Vec<String> {
-        let mut missing = App::missing_registers(&self.registers, root);
-        if self.is_certain() {
-            let name = format!("calm{}", self.tree);
+        let mut missing = Workload::missing_registers(&self.registers, root);
+        if self.has_valid_reference() {
+            let name = format!("calm{}", self.tree_number);
             let ignore = Ignore {
                 mtime: true,
                 holes: true,
             };
             missing.extend(differences(
-                &self.shadow.join(&name),
+                &self.reference.join(&name),
                 &root.join(&name),
                 &ignore,
             ));
@@ -265,15 +274,16 @@ impl App {
         missing
     }
 
-    /// What is found is what there is from now on: it was lost to a power cut, or another history won.
-    pub fn accept(&mut self, root: &Path) -> io::Result<()> {
+    /// Adopts the content of `root` as the new baseline, after a power cut or a split brain has
+    /// legitimately lost data.
+    pub fn reset_baseline(&mut self, root: &Path) -> io::Result<()> {
         self.actors = None;
         for n in 0..REGISTERS {
             let version = read_register(root, n)?.unwrap_or(0);
             let last = self.registers[n].last;
             self.registers[n] = Register {
                 last,
-                high: version,
+                highest_attempted: version,
                 acknowledged: version,
                 flushed: 0,
             };
@@ -282,16 +292,17 @@ impl App {
     }
 }
 
-/// Makes a tree to begin with; an error when the mount went meanwhile.
-fn furnish(root: &Path, seed: u64) -> io::Result<()> {
+/// Creates the initial content of a tree. Fails if the mount disappears meanwhile.
+fn populate(root: &Path, seed: u64) -> io::Result<()> {
     fs::create_dir(root)?;
     let grown = std::panic::catch_unwind(|| {
-        grow(root, SHAPE, seed);
-        // No zeros that are data: where a hole takes their place nothing differs but the allocation.
+        generate_tree(root, SHAPE, seed);
+        // Avoid blocks of written zeros, which could be replaced with a hole and then differ only
+        // in allocation.
         let big = OpenOptions::new()
             .write(true)
             .open(root.join("big"))
-            .expect("it was made");
+            .expect("the file was just created");
         big.write_all_at(&vec![1; 1 << 20], SHAPE.big / 2)
             .expect("write");
     });
@@ -301,18 +312,18 @@ fn furnish(root: &Path, seed: u64) -> io::Result<()> {
 fn encode(register: usize, version: u64) -> Vec<u8> {
     let mut body = format!("register {register} version {version:020}\n").into_bytes();
     let unit = body.clone();
-    while body.len() < BODY {
+    while body.len() < REGISTER_SIZE {
         body.extend_from_slice(&unit);
     }
-    body.truncate(BODY);
+    body.truncate(REGISTER_SIZE);
     body
 }
 
-/// The version of a register; 0 when it was never written, none when it is torn.
+/// Returns the version of a register: 0 if it was never written, or `None` if it is torn.
 fn read_register(root: &Path, register: usize) -> io::Result<Option<u64>> {
     let body = match fs::read(root.join(format!("durable/{register}"))) {
-        // Not made, or made and not yet written.
-        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Some(0)),
+        // The file does not exist, or was created and not yet written.
+        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Some(0)),
         Ok(body) if body.is_empty() => return Ok(Some(0)),
         read => read?,
     };

@@ -1,47 +1,46 @@
-//! Random histories of a pair: changes, faults, restarts and changes of role in an order that chance decides, each
-//! ending in sync and equal. One seed is one history.
+//! Random histories of a pair: changes, faults, restarts and role changes in random order. Each
+//! history is determined by one seed, and must end with the pair in sync and identical.
 //!
-//! Two checkers verify the result: `tree` compares both nodes, and `app` compares with a plain
-//! directory to which everything acknowledged was done as well, or, where power cuts took what was not flushed,
-//! with what was flushed.
+//! Two checkers verify the result. `tree` compares the two nodes. `app` compares with a plain
+//! directory to which every acknowledged change was also applied or, after a power cut, with the
+//! flushed data.
 
 mod app;
 mod node;
-mod plot;
+mod runner;
 
-pub use node::{Held, Node};
-pub use plot::History;
+pub use node::{Guarantee, Node};
+pub use runner::History;
 
 use crate::rng;
 use std::time::Duration;
 
-/// What may happen in a history.
+/// The optional kinds of fault in a history.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// Power cuts that lose what was not flushed.
-    pub power: bool,
-    /// Engines that die at named points.
-    pub points: bool,
-    /// Both sides go on alone, and one gives up its changes.
-    pub split: bool,
+    /// Power cuts that lose unflushed data.
+    pub power_cuts: bool,
+    /// Engine crashes at named fail points.
+    pub fail_points: bool,
+    /// Split brain, after which one node discards its changes.
+    pub split_brain: bool,
 }
 
-/// How many histories one test plays: `UNDERSTUDY_SOAK=N` plays N times as many.
-pub fn count(usual: u64) -> u64 {
-    usual
-        * std::env::var("UNDERSTUDY_SOAK")
-            .ok()
-            .and_then(|n| n.parse().ok())
-            .unwrap_or(1)
+/// Returns the number of histories that a test runs. `UNDERSTUDY_SOAK=N` multiplies `base` by N.
+pub fn history_count(base: u64) -> u64 {
+    base * std::env::var("UNDERSTUDY_SOAK")
+        .ok()
+        .and_then(|n| n.parse().ok())
+        .unwrap_or(1)
 }
 
-/// Time for `count` histories.
-pub fn limit(count: u64) -> Duration {
+/// Returns the time limit for `count` histories.
+pub fn time_limit(count: u64) -> Duration {
     Duration::from_secs(60 + 60 * count)
 }
 
-/// The seeds of `count` histories; the first is the one to repeat when only it is wanted.
-pub fn seeds(what: &str, count: u64) -> impl Iterator<Item = u64> {
-    let first = rng::seed(what);
+/// Returns `count` consecutive seeds. To repeat a single history, use its seed as the first.
+pub fn seeds(label: &str, count: u64) -> impl Iterator<Item = u64> {
+    let first = rng::seed(label);
     (0..count).map(move |n| first.wrapping_add(n))
 }

@@ -1,20 +1,20 @@
-//! One of the two machines: its disk, its engine, its boots.
+//! One of the two machines of a history, with its disk and engine.
 
 use crate::disk::{Disk, Image};
-use crate::engine::{Engine, PATIENCE, Said, Start, command, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, command, wait_for};
 use crate::hosts::Host;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What a node's copy holds of what the application was told.
+/// The part of the acknowledged data that a node's copy is guaranteed to contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Held {
-    /// It may lack anything: another node went on without it, or it is in the middle of a resync.
+pub enum Guarantee {
+    /// No guarantee, because the peer has continued without this node or a resync is in progress.
     Unknown,
-    /// What was flushed: it lost its power.
+    /// Only flushed data, because the node has lost power.
     Flushed,
-    /// Everything.
+    /// All acknowledged data.
     All,
 }
 
@@ -25,18 +25,18 @@ pub struct Node {
     pub dir: PathBuf,
     pub address: SocketAddr,
     pub engine: Option<Engine>,
-    pub held: Held,
-    /// Nothing has changed since everything was flushed.
+    pub guarantee: Guarantee,
+    /// True if nothing has changed since the last complete flush.
     pub flushed: bool,
-    /// Its power was cut since the pair was in sync last.
-    pub cut: bool,
+    /// True if the node has lost power since the pair was last in sync.
+    pub lost_power: bool,
     boots: u32,
     key: PathBuf,
 }
 
 impl Node {
     pub fn new(host: Host, disk: Disk, address: SocketAddr, key: &Path) -> Node {
-        let dir = disk.at().join("data");
+        let dir = disk.mount_point().join("data");
         host.run([Path::new("mkdir"), &dir]);
         Node {
             host,
@@ -44,20 +44,20 @@ impl Node {
             dir,
             address,
             engine: None,
-            held: Held::Unknown,
+            guarantee: Guarantee::Unknown,
             flushed: false,
-            cut: false,
+            lost_power: false,
             boots: 1,
             key: key.to_owned(),
         }
     }
 
-    /// The replicated directory, as the test process reaches it.
+    /// Returns the path through which the test process reaches the replicated directory.
     pub fn view(&self) -> PathBuf {
         self.host.view(&self.dir)
     }
 
-    fn start(&self, verb: &str) -> Start {
+    fn engine_command(&self, verb: &str) -> EngineBuilder {
         let boot = format!("{}-boot-{}", self.host.name, self.boots);
         // Alternating with each boot, so that histories cover both transports and mixed pairs.
         let transport = if self.boots.is_multiple_of(2) {
@@ -65,30 +65,31 @@ impl Node {
         } else {
             "io_uring"
         };
-        let start = Start::new(&self.host, verb, &self.dir)
+        let builder = EngineBuilder::new(&self.host, verb, &self.dir)
             .args(["--name", "pair", "--transport", transport])
             .args([Path::new("--key"), &self.key]);
-        start
+        builder
             .env("UNDERSTUDY_TEST_BOOT_ID", &boot)
             .env("RUST_LOG", "info")
     }
 
-    /// Runs it as the primary that sends to `peer`.
-    pub fn mount(&self, peer: SocketAddr) -> Start {
-        self.start("mount").args(["--to", &peer.to_string()])
+    /// Returns the command that runs this node as the primary, replicating to `peer`.
+    pub fn mount(&self, peer: SocketAddr) -> EngineBuilder {
+        self.engine_command("mount")
+            .args(["--to", &peer.to_string()])
     }
 
-    /// Runs it as the secondary.
-    pub fn receive(&self) -> Start {
-        self.start("receive")
+    /// Returns the command that runs this node as the secondary.
+    pub fn receive(&self) -> EngineBuilder {
+        self.engine_command("receive")
             .args(["--listen", &self.address.to_string()])
     }
 
     pub fn engine(&self) -> &Engine {
-        self.engine.as_ref().expect("the engine runs")
+        self.engine.as_ref().expect("the engine is running")
     }
 
-    /// Whether an engine was started and has not ended by itself.
+    /// Returns true if an engine was started and has not exited.
     pub fn is_up(&mut self) -> bool {
         self.engine.as_mut().is_some_and(Engine::is_running)
     }
@@ -99,62 +100,64 @@ impl Node {
         }
     }
 
-    /// The first half of a power cut: from here on nothing is acknowledged any more; what is on the disk counts.
+    /// Performs the first half of a power cut. Freezes the engine, so that nothing more is
+    /// acknowledged, and returns an image of the disk.
     pub fn lose_power(&mut self) -> Image {
         if let Some(engine) = &self.engine {
             engine.freeze();
         }
-        self.disk.image(&self.host)
+        self.disk.snapshot(&self.host)
     }
 
-    /// The second half: everything ends, and the node comes back with another boot.
+    /// Performs the second half of a power cut. Kills the engine and reboots from `image` with a
+    /// new boot ID.
     pub fn boot(&mut self, image: Image) {
         self.kill();
         self.disk.boot(&self.host, image);
         self.boots += 1;
-        self.cut = true;
+        self.lost_power = true;
         if !self.flushed {
-            self.held = self.held.min(Held::Flushed);
+            self.guarantee = self.guarantee.min(Guarantee::Flushed);
         }
     }
 
-    /// Waits until it is ready. Some(reason) when it refused instead (exit code 3), None when it died at a point.
-    pub fn wait_started(&mut self) -> Started {
+    /// Waits until the engine is ready, has refused to start (exit code 3) or has crashed.
+    pub fn wait_started(&mut self) -> StartOutcome {
         let engine = self.engine.as_mut().expect("the engine was started");
-        let started = wait_for(PATIENCE, || {
-            if engine.said_since(0).contains(&Said::Ready) {
-                return Some(Started::Ready);
+        let started = wait_for(DEFAULT_TIMEOUT, || {
+            if engine.events_since(0).contains(&OutputEvent::Ready) {
+                return Some(StartOutcome::Ready);
             }
             if engine.is_running() {
                 return None;
             }
             let status = engine.wait_exit(Duration::ZERO);
-            let words = engine
+            let message = engine
                 .stderr()
                 .lines()
                 .last()
                 .unwrap_or_default()
                 .to_owned();
             Some(if status.code() == Some(3) {
-                Started::Refused(words)
+                StartOutcome::Refused(message)
             } else {
-                Started::Died
+                StartOutcome::Died
             })
         });
         let started = started.unwrap_or_else(|| {
             panic!(
-                "{}: neither ready nor refused: {}",
+                "{}: the engine neither became ready nor exited: {}",
                 self.host.name,
                 engine.stderr()
             )
         });
-        if started != Started::Ready {
+        if started != StartOutcome::Ready {
             self.kill();
         }
         started
     }
 
-    /// `understudy sync`: how many nodes have everything flushed.
+    /// Runs `understudy sync` and returns the number of nodes that have flushed everything.
     pub fn sync(&mut self) -> u64 {
         let output = command(&self.host)
             .args(["sync", "pair", "--json", "--timeout", "60s"])
@@ -165,20 +168,20 @@ impl Node {
             "sync: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        let said: serde_json::Value =
-            serde_json::from_slice(&output.stdout).expect("sync --json is JSON");
-        said["nodes"]
+        let result: serde_json::Value =
+            serde_json::from_slice(&output.stdout).expect("sync --json prints JSON");
+        result["nodes"]
             .as_u64()
-            .unwrap_or_else(|| panic!("sync does not say on how many nodes: {said}"))
+            .unwrap_or_else(|| panic!("sync did not report the number of nodes: {result}"))
     }
 }
 
-/// What became of a start.
+/// The outcome of starting an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Started {
+pub enum StartOutcome {
     Ready,
-    /// Refused, with its words.
+    /// The engine refused to start, with this message.
     Refused(String),
-    /// It ended otherwise: a fail point.
+    /// The engine exited for another reason, normally at a fail point.
     Died,
 }

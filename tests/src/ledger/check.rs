@@ -1,62 +1,64 @@
-//! Judges what a tree shows against what was noted.
+//! Checks the observed state of a tree against the recorded operations.
 
-use super::work::Notes;
-use super::{Op, Register, Seen};
+use super::work::OpHistory;
+use super::{Observed, Op, Register};
 use std::collections::BTreeMap;
 
-/// What a check found.
+/// The result of a check.
 #[derive(Debug, Default)]
-pub struct Verdict {
-    /// Operations that had been acknowledged.
+pub struct CheckResult {
+    /// The number of operations that had been acknowledged.
     pub acknowledged: u64,
-    /// Acknowledged operations that the tree does not show.
+    /// The acknowledged operations that are missing from the tree.
     pub lost: Vec<String>,
-    /// Visible operations that overtook one acknowledged before they were issued; and bytes that
-    /// nobody wrote.
-    pub disorder: Vec<String>,
+    /// Violations of prefix consistency, where an operation is visible without one that was
+    /// acknowledged before it was issued. Also contains data that was never written.
+    pub violations: Vec<String>,
 }
 
-impl Verdict {
-    /// Fails the test unless nothing was found.
-    pub fn must_be_clean(&self) {
-        let Verdict {
+impl CheckResult {
+    /// Panics if the check found any problem.
+    pub fn assert_clean(&self) {
+        let CheckResult {
             acknowledged,
             lost,
-            disorder,
+            violations,
         } = self;
         assert!(
-            lost.is_empty() && disorder.is_empty(),
-            "acknowledged {acknowledged}; lost {lost:#?}; disorder {disorder:#?}"
+            lost.is_empty() && violations.is_empty(),
+            "acknowledged {acknowledged}; lost {lost:#?}; ordering violations {violations:#?}"
         );
     }
 }
 
-/// A tree after the application has ended: everything acknowledged is there, and what is visible
-/// beyond that has no gaps.
-pub fn check_final(notes: &Notes, seen: &[(Register, Seen)]) -> Verdict {
-    let mut verdict = check_order(notes, seen, Order::AtOnce);
-    for &(register, what) in seen {
+/// Checks a tree after the workload has ended. Every acknowledged operation must be present, and
+/// any further visible operations must have no gaps.
+pub fn check_final(notes: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
+    let mut result = check_order(notes, seen, ReadMode::Static);
+    for &(register, observed) in seen {
         let ops = ops_of(notes, register);
         let last = ops
             .iter()
             .rposition(|op| op.acknowledged != u64::MAX)
             .map_or(0, |i| i + 1);
-        verdict.acknowledged += last as u64;
-        if let Some((_, visible)) = visible(ops, what)
+        result.acknowledged += last as u64;
+        if let Some((_, visible)) = visible_range(ops, observed)
             && visible < last
         {
-            verdict.lost.push(format!(
-                "{register:?}: version {last} was acknowledged, {what:?} is there"
+            result.lost.push(format!(
+                "{register:?}: version {last} was acknowledged, but found {observed:?}"
             ));
         }
     }
-    verdict
+    result
 }
 
-/// A tree after the end of a primary that answers ahead of its secondary (`ack = fsync`): it shows one point of the history, and
-/// everything up to the last flush. A flush covers all that was acknowledged before it was issued, by whomever.
-pub fn check_ahead(notes: &Notes, seen: &[(Register, Seen)]) -> Verdict {
-    let mut verdict = check_order(notes, seen, Order::AtOnce);
+/// Checks a tree after the loss of a primary that acknowledges writes early (`ack = fsync`).
+///
+/// The tree must show one point in the history, including everything up to the last flush. A flush
+/// covers the operations of all threads that were acknowledged before it was issued.
+pub fn check_write_behind(notes: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
+    let mut result = check_order(notes, seen, ReadMode::Static);
     let flush = notes
         .values()
         .flatten()
@@ -64,140 +66,148 @@ pub fn check_ahead(notes: &Notes, seen: &[(Register, Seen)]) -> Verdict {
         .map(|op| op.issued)
         .max()
         .unwrap_or(0);
-    for &(register, what) in seen {
+    for &(register, observed) in seen {
         let ops = ops_of(notes, register);
         let last = ops
             .iter()
             .rposition(|op| op.flushed || op.acknowledged < flush)
             .map_or(0, |i| i + 1);
-        verdict.acknowledged += last as u64;
-        if let Some((_, visible)) = visible(ops, what)
+        result.acknowledged += last as u64;
+        if let Some((_, visible)) = visible_range(ops, observed)
             && visible < last
         {
-            verdict.lost.push(format!("{register:?}: version {last} was flushed, or acknowledged before a flush, {what:?} is there"));
+            result.lost.push(format!("{register:?}: version {last} was flushed or acknowledged before a flush, but found {observed:?}"));
         }
     }
-    verdict
+    result
 }
 
-/// The latest version of each register that was acknowledged by fsync, directly or along with another one.
+/// The latest version of each register that an fsync has made durable, directly or together with
+/// another register.
 pub type Flushed = BTreeMap<Register, u64>;
 
-/// A tree after a power cut of everybody who had it: everything flushed is there. What was not flushed may be there or not,
-/// in any order; a name that was published without a flush may be torn.
-pub fn check_flushed(notes: &Notes, flushed: &Flushed, seen: &[(Register, Seen)]) -> Verdict {
-    let mut verdict = Verdict::default();
-    for &(register, what) in seen {
+/// Checks a tree after a power cut of all nodes. Every flushed operation must be present. Unflushed
+/// operations may be present in any combination, and a name that was published without a flush may
+/// be torn.
+pub fn check_flushed(
+    notes: &OpHistory,
+    flushed: &Flushed,
+    seen: &[(Register, Observed)],
+) -> CheckResult {
+    let mut result = CheckResult::default();
+    for &(register, observed) in seen {
         let ops = ops_of(notes, register);
         let last = flushed.get(&register).copied().unwrap_or(0) as usize;
-        verdict.acknowledged += last as u64;
-        match (what, visible(ops, what)) {
-            (Seen::Torn, _) if matches!(register, Register::Name(..)) && ops.len() > last => {}
-            (Seen::Torn, _) => verdict.disorder.push(format!("{register:?} is torn")),
-            (_, None) => verdict
-                .disorder
-                .push(format!("{register:?} shows {what:?}, which nobody wrote")),
-            (_, Some((_, most))) if most < last => {
-                verdict.lost.push(format!(
-                    "{register:?}: version {last} was flushed, {what:?} is there"
+        result.acknowledged += last as u64;
+        match (observed, visible_range(ops, observed)) {
+            (Observed::Torn, _) if matches!(register, Register::Name(..)) && ops.len() > last => {}
+            (Observed::Torn, _) => result.violations.push(format!("{register:?} is torn")),
+            (_, None) => result.violations.push(format!(
+                "{register:?} shows {observed:?}, which was never written"
+            )),
+            (_, Some((_, highest))) if highest < last => {
+                result.lost.push(format!(
+                    "{register:?}: version {last} was flushed, but found {observed:?}"
                 ));
             }
             _ => {}
         }
     }
-    verdict
+    result
 }
 
-/// A tree read register by register while it changes: what is seen first must not depend on what
-/// is missing later.
-pub fn check_live(notes: &Notes, seen: &[(Register, Seen)]) -> Verdict {
-    check_order(notes, seen, Order::OneByOne)
+/// Checks a tree that was read one register at a time while it was changing. An operation that was
+/// observed must not depend on one that is missing in a later read.
+pub fn check_live(notes: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
+    check_order(notes, seen, ReadMode::Live)
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Order {
-    /// The tree stood still.
-    AtOnce,
-    /// Each register was read after the one before.
-    OneByOne,
+enum ReadMode {
+    /// The tree did not change while it was read.
+    Static,
+    /// The registers were read sequentially from a changing tree.
+    Live,
 }
 
-fn ops_of(notes: &Notes, register: Register) -> &[Op] {
+fn ops_of(notes: &OpHistory, register: Register) -> &[Op] {
     notes.get(&register).map_or(&[], Vec::as_slice)
 }
 
-/// The versions that a register may be at, as (least, most): an unlinked name looks the same after
-/// each unlink. `None` if it shows nothing that was ever written.
-fn visible(ops: &[Op], what: Seen) -> Option<(usize, usize)> {
-    match what {
-        Seen::Version(v) if v as usize <= ops.len() => Some((v as usize, v as usize)),
-        Seen::Version(_) => None,
-        Seen::Nothing => {
-            // Never published at all is possible as well.
+/// Returns the range of versions that the register may be at, as (lowest, highest). It is a range
+/// because a name looks the same after every unlink. Returns `None` if the content was never
+/// written.
+fn visible_range(ops: &[Op], observed: Observed) -> Option<(usize, usize)> {
+    match observed {
+        Observed::Version(v) if v as usize <= ops.len() => Some((v as usize, v as usize)),
+        Observed::Version(_) => None,
+        Observed::Missing => {
+            // The name may also never have been published.
             let last = ops.iter().rposition(|op| op.removes).map_or(0, |i| i + 1);
             Some((0, last))
         }
-        // Only an operation that is not acknowledged may be half there.
-        Seen::Torn => None,
+        // Only an unacknowledged operation may be partially present.
+        Observed::Torn => None,
     }
 }
 
-fn check_order(notes: &Notes, seen: &[(Register, Seen)], order: Order) -> Verdict {
-    let mut verdict = Verdict::default();
+fn check_order(notes: &OpHistory, seen: &[(Register, Observed)], mode: ReadMode) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut latest: Option<(u64, Register, usize)> = None;
-    if order == Order::AtOnce {
+    if mode == ReadMode::Static {
         latest = seen
             .iter()
-            .filter_map(|&(r, what)| issued_of_visible(notes, r, what))
+            .filter_map(|&(r, observed)| issued_of_visible(notes, r, observed))
             .max();
     }
-    for &(register, what) in seen {
+    for &(register, observed) in seen {
         let ops = ops_of(notes, register);
-        if what == Seen::Torn {
-            judge_torn(ops, register, order, &mut verdict);
+        if observed == Observed::Torn {
+            check_torn(ops, register, mode, &mut result);
             continue;
         }
-        if order == Order::OneByOne {
-            latest = latest.max(issued_of_visible(notes, register, what));
+        if mode == ReadMode::Live {
+            latest = latest.max(issued_of_visible(notes, register, observed));
         }
-        let Some((_, most)) = visible(ops, what) else {
-            verdict
-                .disorder
-                .push(format!("{register:?} shows {what:?}, which nobody wrote"));
+        let Some((_, highest)) = visible_range(ops, observed) else {
+            result.violations.push(format!(
+                "{register:?} shows {observed:?}, which was never written"
+            ));
             continue;
         };
-        let Some((issued, witness, version)) = latest else {
+        let Some((issued, later_register, version)) = latest else {
             continue;
         };
-        if let Some(missing) = ops.get(most)
+        if let Some(missing) = ops.get(highest)
             && missing.acknowledged < issued
         {
-            verdict.disorder.push(format!(
-                "{register:?} is at {what:?}, but {witness:?} shows version {version}, issued after version {} was acknowledged",
-                most + 1
+            result.violations.push(format!(
+                "{register:?} is at {observed:?}, but {later_register:?} shows version {version}, issued after version {} was acknowledged",
+                highest + 1
             ));
         }
     }
-    verdict
+    result
 }
 
-/// The moment the visible version was issued, when it is certain which one it is.
+/// Returns the issue time of the visible version, if that version is certain.
 fn issued_of_visible(
-    notes: &Notes,
+    notes: &OpHistory,
     register: Register,
-    what: Seen,
+    observed: Observed,
 ) -> Option<(u64, Register, usize)> {
-    let (least, _) = visible(ops_of(notes, register), what)?;
-    let op = ops_of(notes, register).get(least.checked_sub(1)?)?;
-    Some((op.issued, register, least))
+    let (lowest, _) = visible_range(ops_of(notes, register), observed)?;
+    let op = ops_of(notes, register).get(lowest.checked_sub(1)?)?;
+    Some((op.issued, register, lowest))
 }
 
-/// While the tree changes, a slot may be read in the middle of a write. Afterwards only an
-/// operation that was never acknowledged may be torn; a name never.
-fn judge_torn(ops: &[Op], register: Register, order: Order, verdict: &mut Verdict) {
+/// Checks whether a torn register is acceptable. While the tree is changing, a slot may be read in
+/// the middle of a write. Afterwards, only a slot with an unacknowledged write may be torn. A name
+/// must never be torn.
+fn check_torn(ops: &[Op], register: Register, mode: ReadMode, result: &mut CheckResult) {
     let in_flight = ops.last().is_some_and(|op| op.acknowledged == u64::MAX);
     let in_place = matches!(register, Register::Slot(_, _));
-    if !in_place || (order == Order::AtOnce && !in_flight) {
-        verdict.disorder.push(format!("{register:?} is torn"));
+    if !in_place || (mode == ReadMode::Static && !in_flight) {
+        result.violations.push(format!("{register:?} is torn"));
     }
 }

@@ -1,4 +1,4 @@
-//! What a tree shows of each register.
+//! Reads the value of each register from a directory tree.
 
 use super::{NAMES, Register, SLOT, SLOTS};
 use std::fs::{self, File};
@@ -6,96 +6,98 @@ use std::io::{ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// What a register shows.
+/// The observed value of a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
-    /// This version, whole. 0 is a slot or log never written.
+pub enum Observed {
+    /// A complete version. Version 0 is a slot or log that was never written.
     Version(u64),
-    /// No such name, or a file of the register that is not there yet.
-    Nothing,
-    /// Bytes that are no version.
+    /// The name, or the file that holds the register, does not exist.
+    Missing,
+    /// The bytes are not a valid version.
     Torn,
 }
 
-/// Bytes of one record of a log.
-pub const RECORD: usize = 96;
-/// Bytes of a published file; larger than a page, so that a part of it can be missing.
-pub const BODY: usize = 9000;
+/// The size of one log record in bytes.
+pub const RECORD_SIZE: usize = 96;
+/// The size of a published file in bytes. It exceeds one page, so that a partial write is
+/// detectable.
+pub const BODY_SIZE: usize = 9000;
 
-/// All registers of `threads` threads, in an order that is the same every time.
+/// Returns all registers of `threads` threads, in a deterministic order.
 pub fn registers(threads: usize) -> Vec<Register> {
-    let of_thread = |t| {
-        let slots = (0..SLOTS).map(move |s| Register::Slot(t, s));
-        let names = (0..NAMES).map(move |n| Register::Name(t, n));
-        slots.chain([Register::Log(t)]).chain(names)
+    let of_thread = |thread| {
+        let slots = (0..SLOTS).map(move |s| Register::Slot(thread, s));
+        let names = (0..NAMES).map(move |n| Register::Name(thread, n));
+        slots.chain([Register::Log(thread)]).chain(names)
     };
     (0..threads).flat_map(of_thread).collect()
 }
 
-/// Where a register lies.
-pub fn path(root: &Path, register: Register) -> PathBuf {
+/// Returns the path of the file that holds `register`.
+pub fn register_path(root: &Path, register: Register) -> PathBuf {
     root.join(match register {
-        Register::Slot(t, _) => format!("thread{t}.slots"),
-        Register::Log(t) => format!("thread{t}.log"),
-        Register::Name(t, n) => format!("thread{t}.name{n}"),
+        Register::Slot(thread, _) => format!("thread{thread}.slots"),
+        Register::Log(thread) => format!("thread{thread}.log"),
+        Register::Name(thread, n) => format!("thread{thread}.name{n}"),
     })
 }
 
-/// What every register shows in the tree at `root`, in the order it was looked at.
-pub fn read_all(root: &Path, threads: usize) -> Vec<(Register, Seen)> {
+/// Reads every register in the tree at `root`. The result is in the order of reading.
+pub fn read_all(root: &Path, threads: usize) -> Vec<(Register, Observed)> {
     registers(threads)
         .into_iter()
-        .map(|register| (register, read_one(root, register)))
+        .map(|register| (register, read_register(root, register)))
         .collect()
 }
 
-/// What one register shows.
-pub fn read_one(root: &Path, register: Register) -> Seen {
+/// Reads one register.
+pub fn read_register(root: &Path, register: Register) -> Observed {
     let read = match register {
-        Register::Slot(_, s) => read_slot(&path(root, register), s, register),
-        Register::Log(_) => read_log(&path(root, register), register),
-        Register::Name(_, _) => read_name(&path(root, register), register),
+        Register::Slot(_, s) => read_slot(&register_path(root, register), s, register),
+        Register::Log(_) => read_log(&register_path(root, register), register),
+        Register::Name(_, _) => read_name(&register_path(root, register), register),
     };
-    read.unwrap_or_else(|e| match e.kind() {
-        ErrorKind::NotFound => Seen::Nothing,
-        _ => panic!("{register:?} in {}: {e}", root.display()),
+    read.unwrap_or_else(|err| match err.kind() {
+        ErrorKind::NotFound => Observed::Missing,
+        _ => panic!("{register:?} in {}: {err}", root.display()),
     })
 }
 
-fn read_slot(path: &Path, slot: usize, register: Register) -> std::io::Result<Seen> {
+fn read_slot(path: &Path, slot: usize, register: Register) -> std::io::Result<Observed> {
     let mut bytes = [0; SLOT];
     match File::open(path)?.read_exact_at(&mut bytes, (slot * SLOT) as u64) {
-        Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(Seen::Version(0)),
+        Err(err) if err.kind() == ErrorKind::UnexpectedEof => return Ok(Observed::Version(0)),
         other => other?,
     }
     if bytes.iter().all(|&b| b == 0) {
-        return Ok(Seen::Version(0));
+        return Ok(Observed::Version(0));
     }
-    Ok(decode(&bytes, register).map_or(Seen::Torn, Seen::Version))
+    Ok(decode(&bytes, register).map_or(Observed::Torn, Observed::Version))
 }
 
-/// The number of whole records from the start; a torn one at the end is not acknowledged yet.
-fn read_log(path: &Path, register: Register) -> std::io::Result<Seen> {
+/// Counts the complete records from the start of the log. A torn record at the end has not been
+/// acknowledged yet.
+fn read_log(path: &Path, register: Register) -> std::io::Result<Observed> {
     let bytes = fs::read(path)?;
-    for (i, record) in bytes.chunks(RECORD).enumerate() {
+    for (i, record) in bytes.chunks(RECORD_SIZE).enumerate() {
         if decode(record, register) != Some(i as u64 + 1) {
-            return Ok(Seen::Version(i as u64));
+            return Ok(Observed::Version(i as u64));
         }
     }
-    Ok(Seen::Version((bytes.len() / RECORD) as u64))
+    Ok(Observed::Version((bytes.len() / RECORD_SIZE) as u64))
 }
 
-fn read_name(path: &Path, register: Register) -> std::io::Result<Seen> {
-    let mut bytes = Vec::with_capacity(BODY);
-    // One descriptor: a rename in between must not mix two versions.
+fn read_name(path: &Path, register: Register) -> std::io::Result<Observed> {
+    let mut bytes = Vec::with_capacity(BODY_SIZE);
+    // Read through one descriptor, so that a concurrent rename cannot mix two versions.
     File::open(path)?.read_to_end(&mut bytes)?;
-    let whole = bytes.len() == BODY;
+    let is_complete = bytes.len() == BODY_SIZE;
     Ok(decode(&bytes, register)
-        .filter(|_| whole)
-        .map_or(Seen::Torn, Seen::Version))
+        .filter(|_| is_complete)
+        .map_or(Observed::Torn, Observed::Version))
 }
 
-/// A version as `size` bytes that no other version or register shares.
+/// Encodes a version as `size` bytes that are unique to this register and version.
 pub fn encode(register: Register, version: u64, size: usize) -> Vec<u8> {
     let head = format!("{register:?}={version:020};");
     let mut bytes = head.clone().into_bytes();

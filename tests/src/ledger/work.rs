@@ -1,6 +1,6 @@
-//! The application: threads that change registers until they are told to stop or fail.
+//! The ledger workload: threads that modify registers until they are stopped or an operation fails.
 
-use super::state::{BODY, RECORD, encode, path};
+use super::state::{BODY_SIZE, RECORD_SIZE, encode, register_path};
 use super::{NAMES, Op, Register, SLOT, SLOTS};
 use crate::rng::Rng;
 use std::collections::BTreeMap;
@@ -13,20 +13,20 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// What was done to each register, oldest first.
-pub type Notes = BTreeMap<Register, Vec<Op>>;
+/// The operations on each register, oldest first.
+pub type OpHistory = BTreeMap<Register, Vec<Op>>;
 
-/// Is told of every operation, before it is issued and when it has been acknowledged: a record that outlives the machine
-/// the application runs on.
-pub trait Witness: Send + Sync {
-    /// Version `version` of `register` is about to be written.
+/// Receives every operation before it is issued and after it is acknowledged, so that the history
+/// can be kept outside the machine that runs the workload.
+pub trait OpObserver: Send + Sync {
+    /// Called before `version` of `register` is written.
     fn issued(&self, register: Register, version: u64, removes: bool);
-    /// It was acknowledged; when `flushed`, also by fsync.
+    /// Called after the write was acknowledged. `flushed` is true if an fsync also completed.
     fn acknowledged(&self, register: Register, version: u64, flushed: bool);
 }
 
-/// A running ledger application.
-pub struct Run {
+/// A running ledger workload.
+pub struct Workload {
     /// Number of threads.
     pub threads: usize,
     shared: Arc<Shared>,
@@ -34,51 +34,56 @@ pub struct Run {
 }
 
 struct Shared {
-    moment: AtomicU64,
+    logical_clock: AtomicU64,
     stop: AtomicBool,
-    notes: Mutex<Notes>,
+    history: Mutex<OpHistory>,
     acknowledged: (Mutex<u64>, Condvar),
-    /// One operation in so many is synced.
+    /// On average, one in this many operations is flushed.
     sync_one_in: Option<u64>,
-    witness: Option<Box<dyn Witness>>,
+    observer: Option<Box<dyn OpObserver>>,
 }
 
-impl Run {
-    /// Starts `threads` threads on the tree at `root`. With `fsync` some operations are synced.
-    pub fn start(root: &Path, threads: usize, seed: u64, fsync: bool) -> Run {
-        Run::begin(root, threads, seed, fsync.then_some(16), None)
+impl Workload {
+    /// Starts `threads` threads in the tree at `root`. With `fsync`, some operations are flushed.
+    pub fn start(root: &Path, threads: usize, seed: u64, fsync: bool) -> Workload {
+        Workload::spawn_workers(root, threads, seed, fsync.then_some(16), None)
     }
 
-    /// The same with a witness, and with one operation in four synced.
-    pub fn witnessed(root: &Path, threads: usize, seed: u64, witness: Box<dyn Witness>) -> Run {
-        Run::begin(root, threads, seed, Some(4), Some(witness))
+    /// Like [`Workload::start`], but reports to `observer` and flushes one operation in four.
+    pub fn start_observed(
+        root: &Path,
+        threads: usize,
+        seed: u64,
+        observer: Box<dyn OpObserver>,
+    ) -> Workload {
+        Workload::spawn_workers(root, threads, seed, Some(4), Some(observer))
     }
 
-    fn begin(
+    fn spawn_workers(
         root: &Path,
         threads: usize,
         seed: u64,
         sync_one_in: Option<u64>,
-        witness: Option<Box<dyn Witness>>,
-    ) -> Run {
+        observer: Option<Box<dyn OpObserver>>,
+    ) -> Workload {
         let shared = Arc::new(Shared {
-            moment: AtomicU64::new(1),
+            logical_clock: AtomicU64::new(1),
             stop: AtomicBool::new(false),
-            notes: Mutex::default(),
+            history: Mutex::default(),
             acknowledged: Default::default(),
             sync_one_in,
-            witness,
+            observer,
         });
-        let spawn = |t: usize| {
+        let spawn = |thread_number: usize| {
             let mut worker = Worker {
-                t,
+                thread_number,
                 root: root.to_owned(),
                 shared: shared.clone(),
-                rng: Rng::new(seed ^ (t as u64) << 32),
+                rng: Rng::new(seed ^ (thread_number as u64) << 32),
             };
-            std::thread::spawn(move || worker.work())
+            std::thread::spawn(move || worker.run())
         };
-        Run {
+        Workload {
             threads,
             workers: (0..threads).map(spawn).collect(),
             shared,
@@ -88,95 +93,96 @@ impl Run {
     /// Waits until `n` operations have been acknowledged since the start.
     pub fn wait_acknowledged(&self, n: u64, limit: Duration) {
         let (lock, changed) = &self.shared.acknowledged;
-        let end = Instant::now() + limit;
-        let mut count = lock.lock().expect("no panic under this lock");
+        let deadline = Instant::now() + limit;
+        let mut count = lock.lock().expect("lock is not poisoned");
         while *count < n {
-            let left = end.saturating_duration_since(Instant::now());
+            let remaining = deadline.saturating_duration_since(Instant::now());
             assert!(
-                !left.is_zero(),
+                !remaining.is_zero(),
                 "only {count} of {n} operations were acknowledged within {limit:?}"
             );
             count = changed
-                .wait_timeout(count, left)
-                .expect("no panic under this lock")
+                .wait_timeout(count, remaining)
+                .expect("lock is not poisoned")
                 .0;
         }
     }
 
-    /// Operations acknowledged so far.
+    /// Returns the number of operations acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         *self
             .shared
             .acknowledged
             .0
             .lock()
-            .expect("no panic under this lock")
+            .expect("lock is not poisoned")
     }
 
-    /// What was noted so far. Take it after the tree was looked at: then it knows of everything seen.
-    pub fn notes(&self) -> Notes {
+    /// Returns the history so far. Call this after reading the tree, so that the history covers
+    /// every version that was read.
+    pub fn history(&self) -> OpHistory {
         self.shared
-            .notes
+            .history
             .lock()
-            .expect("no panic under this lock")
+            .expect("lock is not poisoned")
             .clone()
     }
 
-    /// Stops all threads; none may have met an error.
-    pub fn stop(self) -> Notes {
+    /// Stops all threads and asserts that none encountered an error.
+    pub fn stop(self) -> OpHistory {
         self.shared.stop.store(true, Ordering::Relaxed);
-        self.end(|error| {
+        self.join_workers(|error| {
             assert_eq!(
                 error.kind(),
                 io::ErrorKind::Interrupted,
-                "the application met {error}"
+                "the workload failed: {error}"
             )
         })
     }
 
-    /// Waits for threads that end by themselves, because the tree beneath them is gone.
-    pub fn after_crash(self) -> Notes {
+    /// Stops all threads and ignores their errors, which are expected because the mount has gone.
+    pub fn stop_after_crash(self) -> OpHistory {
         self.shared.stop.store(true, Ordering::Relaxed);
-        self.end(|_| {})
+        self.join_workers(|_| {})
     }
 
-    fn end(self, judge: impl Fn(&io::Error)) -> Notes {
+    fn join_workers(self, check_error: impl Fn(&io::Error)) -> OpHistory {
         for worker in self.workers {
-            judge(&worker.join().expect("a ledger thread does not panic"));
+            check_error(&worker.join().expect("ledger thread did not panic"));
         }
-        std::mem::take(&mut *self.shared.notes.lock().expect("no panic under this lock"))
+        std::mem::take(&mut *self.shared.history.lock().expect("lock is not poisoned"))
     }
 }
 
 struct Worker {
-    t: usize,
+    thread_number: usize,
     root: PathBuf,
     shared: Arc<Shared>,
     rng: Rng,
 }
 
 impl Worker {
-    /// Works until told to stop (`Interrupted`) or until an operation fails.
-    fn work(&mut self) -> io::Error {
-        match self.try_work() {
+    /// Runs until the workload is stopped (`Interrupted`) or an operation fails.
+    fn run(&mut self) -> io::Error {
+        match self.try_run() {
             Ok(never) => match never {},
-            Err(e) => e,
+            Err(err) => err,
         }
     }
 
-    fn try_work(&mut self) -> io::Result<std::convert::Infallible> {
+    fn try_run(&mut self) -> io::Result<std::convert::Infallible> {
         let open = |register| {
             OpenOptions::new()
                 .create(true)
                 .truncate(false)
                 .write(true)
-                .open(path(&self.root, register))
+                .open(register_path(&self.root, register))
         };
-        let slots = open(Register::Slot(self.t, 0))?;
+        let slots = open(Register::Slot(self.thread_number, 0))?;
         let log = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(path(&self.root, Register::Log(self.t)))?;
+            .open(register_path(&self.root, Register::Log(self.thread_number)))?;
         if self.shared.sync_one_in.is_some() {
             File::open(&self.root)?.sync_all()?;
         }
@@ -192,15 +198,15 @@ impl Worker {
         }
     }
 
-    fn sync(&mut self) -> bool {
+    fn should_sync(&mut self) -> bool {
         self.shared.sync_one_in.is_some_and(|n| self.rng.one_in(n))
     }
 
     fn write_slot(&mut self, slots: &File) -> io::Result<()> {
         let slot = self.rng.below(SLOTS as u64) as usize;
-        let register = Register::Slot(self.t, slot);
-        let sync = self.sync();
-        self.note(register, false, |version| {
+        let register = Register::Slot(self.thread_number, slot);
+        let sync = self.should_sync();
+        self.record_op(register, false, |version| {
             slots.write_all_at(&encode(register, version, SLOT), (slot * SLOT) as u64)?;
             if sync {
                 slots.sync_data()?
@@ -210,10 +216,10 @@ impl Worker {
     }
 
     fn append(&mut self, mut log: &File) -> io::Result<()> {
-        let register = Register::Log(self.t);
-        let sync = self.sync();
-        self.note(register, false, |version| {
-            log.write_all(&encode(register, version, RECORD))?;
+        let register = Register::Log(self.thread_number);
+        let sync = self.should_sync();
+        self.record_op(register, false, |version| {
+            log.write_all(&encode(register, version, RECORD_SIZE))?;
             if sync {
                 log.sync_all()?
             }
@@ -222,22 +228,22 @@ impl Worker {
     }
 
     fn publish_or_remove(&mut self) -> io::Result<()> {
-        let register = Register::Name(self.t, self.rng.below(NAMES as u64) as usize);
-        let name = path(&self.root, register);
+        let register = Register::Name(self.thread_number, self.rng.below(NAMES as u64) as usize);
+        let name = register_path(&self.root, register);
         if self.rng.one_in(4) && name.exists() {
-            return self.note(register, true, |_| fs::remove_file(&name).map(|()| false));
+            return self.record_op(register, true, |_| fs::remove_file(&name).map(|()| false));
         }
         let temporary = name.with_extension("tmp");
-        // The content is acknowledged before the rename is issued: whoever sees the new name
-        // sees all of it.
+        // The content is acknowledged before the rename is issued, so a reader that sees the new
+        // name must see all of the content.
         let version = self.next_version(register);
-        fs::write(&temporary, encode(register, version, BODY))?;
-        let sync = self.sync();
+        fs::write(&temporary, encode(register, version, BODY_SIZE))?;
+        let sync = self.should_sync();
         if sync {
             File::open(&temporary)?.sync_all()?;
         }
         let root = self.root.clone();
-        self.note(register, false, |_| {
+        self.record_op(register, false, |_| {
             fs::rename(&temporary, &name)?;
             if sync {
                 File::open(&root)?.sync_all()?;
@@ -247,21 +253,22 @@ impl Worker {
     }
 
     fn next_version(&self, register: Register) -> u64 {
-        let notes = self.shared.notes.lock().expect("no panic under this lock");
-        notes.get(&register).map_or(0, Vec::len) as u64 + 1
+        let history = self.shared.history.lock().expect("lock is not poisoned");
+        history.get(&register).map_or(0, Vec::len) as u64 + 1
     }
 
-    /// Issues an operation, which tells whether it was synced, and notes both moments.
-    fn note(
+    /// Runs `operation`, which returns whether it flushed, and records when it was issued and
+    /// acknowledged.
+    fn record_op(
         &self,
         register: Register,
         removes: bool,
-        act: impl FnOnce(u64) -> io::Result<bool>,
+        operation: impl FnOnce(u64) -> io::Result<bool>,
     ) -> io::Result<()> {
         let version = {
-            let mut notes = self.shared.notes.lock().expect("no panic under this lock");
-            let ops = notes.entry(register).or_default();
-            let issued = self.shared.moment.fetch_add(1, Ordering::SeqCst);
+            let mut history = self.shared.history.lock().expect("lock is not poisoned");
+            let ops = history.entry(register).or_default();
+            let issued = self.shared.logical_clock.fetch_add(1, Ordering::SeqCst);
             ops.push(Op {
                 issued,
                 acknowledged: u64::MAX,
@@ -270,24 +277,24 @@ impl Worker {
             });
             ops.len() as u64
         };
-        if let Some(witness) = &self.shared.witness {
-            witness.issued(register, version, removes);
+        if let Some(observer) = &self.shared.observer {
+            observer.issued(register, version, removes);
         }
-        let flushed = act(version)?;
-        if let Some(witness) = &self.shared.witness {
-            witness.acknowledged(register, version, flushed);
+        let flushed = operation(version)?;
+        if let Some(observer) = &self.shared.observer {
+            observer.acknowledged(register, version, flushed);
         }
-        let acknowledged = self.shared.moment.fetch_add(1, Ordering::SeqCst);
-        let mut notes = self.shared.notes.lock().expect("no panic under this lock");
-        let op = &mut notes.get_mut(&register).expect("noted above")[version as usize - 1];
+        let acknowledged = self.shared.logical_clock.fetch_add(1, Ordering::SeqCst);
+        let mut history = self.shared.history.lock().expect("lock is not poisoned");
+        let op = &mut history.get_mut(&register).expect("recorded above")[version as usize - 1];
         (op.acknowledged, op.flushed) = (acknowledged, flushed);
-        drop(notes);
+        drop(history);
         *self
             .shared
             .acknowledged
             .0
             .lock()
-            .expect("no panic under this lock") += 1;
+            .expect("lock is not poisoned") += 1;
         self.shared.acknowledged.1.notify_all();
         Ok(())
     }

@@ -1,64 +1,64 @@
-//! The archive that a kernel unpacks before anything else (cpio, format `newc`), not compressed: a guest without hardware
-//! support would need longer to unpack it.
+//! Writes an initramfs archive (cpio, `newc` format). It is not compressed, because decompression
+//! is slow in an emulated guest.
 
 use std::io::{self, Write};
 use std::path::Path;
 
-const DIRECTORY: u32 = 0o040_755;
-const PROGRAM: u32 = 0o100_755;
-const PRIVATE: u32 = 0o100_600;
-const LINK: u32 = 0o120_777;
-const CONSOLE: u32 = 0o020_600;
+const MODE_DIRECTORY: u32 = 0o040_755;
+const MODE_EXECUTABLE: u32 = 0o100_755;
+const MODE_PRIVATE: u32 = 0o100_600;
+const MODE_SYMLINK: u32 = 0o120_777;
+const MODE_CONSOLE: u32 = 0o020_600;
 
-/// An archive on its way into a file.
+/// A cpio archive that is being written.
 pub struct Archive<W: Write> {
-    to: W,
+    writer: W,
     entries: u32,
 }
 
 impl<W: Write> Archive<W> {
-    /// Begins with the one device that the first process needs.
-    pub fn begin(to: W) -> io::Result<Archive<W>> {
-        let mut archive = Archive { to, entries: 0 };
-        archive.directory("dev")?;
-        archive.entry("dev/console", CONSOLE, (5, 1), &[])?;
+    /// Starts an archive that contains `/dev/console`, the only device that init needs.
+    pub fn new(writer: W) -> io::Result<Archive<W>> {
+        let mut archive = Archive { writer, entries: 0 };
+        archive.add_directory("dev")?;
+        archive.add_entry("dev/console", MODE_CONSOLE, (5, 1), &[])?;
         Ok(archive)
     }
 
-    /// A directory; the ones above it come first.
-    pub fn directory(&mut self, name: &str) -> io::Result<()> {
-        self.entry(name, DIRECTORY, (0, 0), &[])
+    /// Adds a directory. Its parents must have been added already.
+    pub fn add_directory(&mut self, name: &str) -> io::Result<()> {
+        self.add_entry(name, MODE_DIRECTORY, (0, 0), &[])
     }
 
-    /// A copy of a file, executable.
-    pub fn program(&mut self, name: &str, from: &Path) -> io::Result<()> {
+    /// Adds an executable copy of a file.
+    pub fn add_executable_file(&mut self, name: &str, from: &Path) -> io::Result<()> {
         let content = std::fs::read(from)
-            .map_err(|why| io::Error::new(why.kind(), format!("{}: {why}", from.display())))?;
-        self.text(name, &content)
+            .map_err(|err| io::Error::new(err.kind(), format!("{}: {err}", from.display())))?;
+        self.add_executable(name, &content)
     }
 
-    /// An executable with this content.
-    pub fn text(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
-        self.entry(name, PROGRAM, (0, 0), content)
+    /// Adds an executable file with the given content.
+    pub fn add_executable(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
+        self.add_entry(name, MODE_EXECUTABLE, (0, 0), content)
     }
 
-    /// A copy of a file that only root may read.
-    pub fn private(&mut self, name: &str, from: &Path) -> io::Result<()> {
-        self.entry(name, PRIVATE, (0, 0), &std::fs::read(from)?)
+    /// Adds a copy of a file that only root may read.
+    pub fn add_private_file(&mut self, name: &str, from: &Path) -> io::Result<()> {
+        self.add_entry(name, MODE_PRIVATE, (0, 0), &std::fs::read(from)?)
     }
 
-    /// A symbolic link.
-    pub fn link(&mut self, name: &str, target: &str) -> io::Result<()> {
-        self.entry(name, LINK, (0, 0), target.as_bytes())
+    /// Adds a symbolic link.
+    pub fn add_symlink(&mut self, name: &str, target: &str) -> io::Result<()> {
+        self.add_entry(name, MODE_SYMLINK, (0, 0), target.as_bytes())
     }
 
-    /// The end.
+    /// Writes the trailer and flushes the output.
     pub fn finish(mut self) -> io::Result<()> {
-        self.entry("TRAILER!!!", 0, (0, 0), &[])?;
-        self.to.flush()
+        self.add_entry("TRAILER!!!", 0, (0, 0), &[])?;
+        self.writer.flush()
     }
 
-    fn entry(
+    fn add_entry(
         &mut self,
         name: &str,
         mode: u32,
@@ -67,7 +67,8 @@ impl<W: Write> Archive<W> {
     ) -> io::Result<()> {
         self.entries += 1;
         let (size, length) = (content.len() as u32, name.len() as u32 + 1);
-        // inode, mode, owner, group, links, time, size, device, device of a device file, length of the name, no checksum
+        // Header fields: inode, mode, uid, gid, link count, mtime, size, device (major, minor),
+        // rdev (major, minor), name length, checksum (unused).
         let fields = [
             self.entries,
             mode,
@@ -83,16 +84,16 @@ impl<W: Write> Archive<W> {
             length,
             0,
         ];
-        let head = fields.iter().fold("070701".to_owned(), |head, field| {
-            head + &format!("{field:08x}")
+        let header = fields.iter().fold("070701".to_owned(), |header, field| {
+            header + &format!("{field:08x}")
         });
-        self.padded(&[head.as_bytes(), name.as_bytes(), &[0]].concat())?;
-        self.padded(content)
+        self.write_padded(&[header.as_bytes(), name.as_bytes(), &[0]].concat())?;
+        self.write_padded(content)
     }
 
-    fn padded(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.to.write_all(bytes)?;
-        self.to
+    fn write_padded(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.writer.write_all(bytes)?;
+        self.writer
             .write_all(&[0; 3][..bytes.len().next_multiple_of(4) - bytes.len()])
     }
 }

@@ -1,5 +1,5 @@
-//! A disk with a volatile cache: what was written and not flushed is lost with the power, all of it, or any part in any
-//! order. Sectors of 4096 bytes are written whole or not at all.
+//! A simulated disk with a volatile write cache. A power cut loses all unflushed writes, or any
+//! subset of them. Writes of 4096-byte sectors are atomic.
 
 use crate::rng::Rng;
 use std::collections::{BTreeMap, HashMap};
@@ -9,23 +9,23 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Mutex;
 
-/// Bytes of a sector.
-pub const SECTOR: usize = 4096;
+/// The sector size in bytes.
+pub const SECTOR_SIZE: usize = 4096;
 
 type Sector = Box<[u8]>;
 
-/// What a power cut leaves of what was not flushed.
+/// Selects which unflushed writes survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
-    /// Nothing.
-    Nothing,
-    /// What was written up to some moment.
-    Beginning,
-    /// Of each sector what was written to it at some moment, whatever became of the others.
-    AnyPart,
+pub enum CacheLoss {
+    /// None survive.
+    KeepNone,
+    /// All writes up to a random point survive.
+    KeepPrefix,
+    /// Each sector independently keeps a random one of its versions.
+    KeepAnySubset,
 }
 
-/// The disk of one machine; sectors never written are zeros.
+/// The disk of one machine. Sectors that were never written read as zeros.
 #[derive(Debug)]
 pub struct Disk {
     sectors: u64,
@@ -34,30 +34,32 @@ pub struct Disk {
 
 #[derive(Debug, Default)]
 struct State {
-    kept: HashMap<u64, Sector>,
-    /// By sector, oldest first, each with its place in the order of all writes.
+    durable: HashMap<u64, Sector>,
+    /// Unflushed versions by sector, oldest first, each with its sequence number among all writes.
     cache: BTreeMap<u64, Vec<(u64, Sector)>>,
     writes: u64,
-    /// Flushes are acknowledged and not done.
-    lies: bool,
-    /// So many writes and flushes are still done; then nothing is any more.
-    left: Option<u64>,
-    /// Writes past the cache, and flushes.
-    through: u64,
+    /// Flushes are acknowledged but not performed.
+    ignores_flushes: bool,
+    /// The number of writes and flushes that the disk performs before it stalls; `None` for no
+    /// limit.
+    ops_until_stall: Option<u64>,
+    /// The number of sectors written with forced unit access (FUA).
+    fua_sectors: u64,
     flushes: u64,
 }
 
 impl Disk {
-    /// A disk that holds what is in the file `image`, whose size is a multiple of a sector's.
+    /// Creates a disk with the content of `image`, whose size must be a multiple of the sector
+    /// size.
     pub fn from_image(image: &Path) -> io::Result<Disk> {
         let mut file = File::open(image)?;
-        let sectors = file.metadata()?.len() / SECTOR as u64;
+        let sectors = file.metadata()?.len() / SECTOR_SIZE as u64;
         let mut state = State::default();
-        let mut sector = vec![0; SECTOR];
+        let mut sector = vec![0; SECTOR_SIZE];
         for n in 0..sectors {
             file.read_exact(&mut sector)?;
             if sector.iter().any(|&byte| byte != 0) {
-                state.kept.insert(n, sector.clone().into());
+                state.durable.insert(n, sector.clone().into());
             }
         }
         Ok(Disk {
@@ -66,67 +68,69 @@ impl Disk {
         })
     }
 
-    /// Its size in bytes.
+    /// Returns the size in bytes.
     pub fn size(&self) -> u64 {
-        self.sectors * SECTOR as u64
+        self.sectors * SECTOR_SIZE as u64
     }
 
-    /// Whether a request lies on the disk and on whole sectors.
-    pub fn fits(&self, offset: u64, length: usize) -> bool {
-        let whole = offset.is_multiple_of(SECTOR as u64) && length.is_multiple_of(SECTOR);
-        whole
+    /// Returns true if a request is sector-aligned and within the disk.
+    pub fn is_valid_range(&self, offset: u64, length: usize) -> bool {
+        let is_aligned =
+            offset.is_multiple_of(SECTOR_SIZE as u64) && length.is_multiple_of(SECTOR_SIZE);
+        is_aligned
             && offset
                 .checked_add(length as u64)
                 .is_some_and(|end| end <= self.size())
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
+        self.state.lock().expect("lock is not poisoned")
     }
 
-    /// What was written last, kept or not. The request must fit.
-    pub fn read(&self, offset: u64, into: &mut [u8]) {
+    /// Reads the latest data, whether or not it is durable. The range must be valid.
+    pub fn read(&self, offset: u64, buffer: &mut [u8]) {
         let state = self.state();
-        for (n, part) in (offset / SECTOR as u64..).zip(into.chunks_mut(SECTOR)) {
+        for (n, chunk) in (offset / SECTOR_SIZE as u64..).zip(buffer.chunks_mut(SECTOR_SIZE)) {
             let newest = state
                 .cache
                 .get(&n)
                 .and_then(|versions| versions.last())
                 .map(|(_, bytes)| bytes);
-            match newest.or_else(|| state.kept.get(&n)) {
-                Some(bytes) => part.copy_from_slice(bytes),
-                None => part.fill(0),
+            match newest.or_else(|| state.durable.get(&n)) {
+                Some(bytes) => chunk.copy_from_slice(bytes),
+                None => chunk.fill(0),
             }
         }
     }
 
-    /// Writes into the cache, or past it when `through` (forced unit access). The request must fit.
-    pub fn write(&self, offset: u64, bytes: &[u8], through: bool) {
+    /// Writes to the cache, or directly to durable storage if `fua` (forced unit access) is set.
+    /// The range must be valid.
+    pub fn write(&self, offset: u64, bytes: &[u8], fua: bool) {
         let mut state = self.state();
         state.writes += 1;
         let number = state.writes;
-        for (n, part) in (offset / SECTOR as u64..).zip(bytes.chunks(SECTOR)) {
-            state.through += u64::from(through);
-            if through && !state.lies {
+        for (n, chunk) in (offset / SECTOR_SIZE as u64..).zip(bytes.chunks(SECTOR_SIZE)) {
+            state.fua_sectors += u64::from(fua);
+            if fua && !state.ignores_flushes {
                 state.cache.remove(&n);
-                state.kept.insert(n, part.into());
+                state.durable.insert(n, chunk.into());
             } else {
                 state
                     .cache
                     .entry(n)
                     .or_default()
-                    .push((number, part.into()));
+                    .push((number, chunk.into()));
             }
         }
     }
 
-    /// Everything written so far is kept from now on, unless the disk lies.
+    /// Makes all previous writes durable, unless the disk ignores flushes.
     pub fn flush(&self) {
         let mut state = self.state();
         state.flushes += 1;
-        if !state.lies {
+        if !state.ignores_flushes {
             let cache = std::mem::take(&mut state.cache);
-            state.keep(
+            state.persist(
                 cache
                     .into_iter()
                     .filter_map(|(n, mut versions)| Some((n, versions.pop()?.1))),
@@ -134,48 +138,49 @@ impl Disk {
         }
     }
 
-    /// From now on flushes are acknowledged and not done, or done again.
-    pub fn set_lying(&self, lies: bool) {
-        self.state().lies = lies;
+    /// Sets whether flushes and FUA writes are acknowledged without making data durable.
+    pub fn set_ignores_flushes(&self, ignores_flushes: bool) {
+        self.state().ignores_flushes = ignores_flushes;
     }
 
-    /// What it has done so far.
-    pub fn counts(&self) -> String {
+    /// Formats the I/O statistics.
+    pub fn format_stats(&self) -> String {
         let state = self.state();
         format!(
-            "{} writes, {} sectors past the cache, {} flushes",
-            state.writes, state.through, state.flushes
+            "{} writes, {} FUA sectors, {} flushes",
+            state.writes, state.fua_sectors, state.flushes
         )
     }
 
-    /// The disk does `count` more writes and flushes, and then nothing until its machine is gone: that is the moment of
-    /// the cut, wherever the machine is.
-    pub fn stop_after(&self, count: u64) {
-        self.state().left = Some(count);
+    /// Makes the disk stall after `count` more writes and flushes, until its machine is powered
+    /// off. The stall is the effective moment of the power cut, whatever the machine is doing.
+    pub fn stall_after(&self, count: u64) {
+        self.state().ops_until_stall = Some(count);
     }
 
-    /// Whether it has stopped.
-    pub fn has_stopped(&self) -> bool {
-        self.state().left == Some(0)
+    /// Returns true if the disk has stalled.
+    pub fn has_stalled(&self) -> bool {
+        self.state().ops_until_stall == Some(0)
     }
 
-    /// Counts a write or flush that is to be done; false if it has stopped.
-    pub fn goes_on(&self) -> bool {
+    /// Accounts for one write or flush. Returns false if the disk has stalled and must not perform
+    /// it.
+    pub fn admit_operation(&self) -> bool {
         let mut state = self.state();
-        match &mut state.left {
+        match &mut state.ops_until_stall {
             Some(0) => return false,
-            Some(left) => *left -= 1,
+            Some(remaining) => *remaining -= 1,
             None => {}
         }
         true
     }
 
-    /// The power goes. Returns how many sectors are not what was written last.
-    pub fn cut(&self, how: Cut, rng: &mut Rng) -> usize {
+    /// Simulates a power cut. Returns the number of sectors that lost their latest write.
+    pub fn cut_power(&self, loss: CacheLoss, rng: &mut Rng) -> usize {
         let mut state = self.state();
-        state.left = None;
+        state.ops_until_stall = None;
         let cache = std::mem::take(&mut state.cache);
-        let moment = cache
+        let cutoff = cache
             .values()
             .flatten()
             .map(|(number, _)| *number)
@@ -183,40 +188,41 @@ impl Disk {
             .map_or(0, |first| first + rng.below(state.writes + 2 - first));
         let mut lost = 0;
         for (n, mut versions) in cache {
-            let left = match how {
-                Cut::Nothing => 0,
-                Cut::Beginning => versions
+            let surviving = match loss {
+                CacheLoss::KeepNone => 0,
+                CacheLoss::KeepPrefix => versions
                     .iter()
-                    .take_while(|(number, _)| *number < moment)
+                    .take_while(|(number, _)| *number < cutoff)
                     .count(),
-                Cut::AnyPart => rng.below(versions.len() as u64 + 1) as usize,
+                CacheLoss::KeepAnySubset => rng.below(versions.len() as u64 + 1) as usize,
             };
-            lost += usize::from(left < versions.len());
-            versions.truncate(left);
-            state.keep(versions.pop().map(|(_, bytes)| (n, bytes)));
+            lost += usize::from(surviving < versions.len());
+            versions.truncate(surviving);
+            state.persist(versions.pop().map(|(_, bytes)| (n, bytes)));
         }
         lost
     }
 
-    /// Writes what is kept to a file: the disk after a cut that leaves nothing else.
-    pub fn save(&self, image: &Path) -> io::Result<()> {
+    /// Writes the durable sectors to a file. The result is the disk after a power cut that loses
+    /// all unflushed writes.
+    pub fn save_image(&self, image: &Path) -> io::Result<()> {
         let file = File::create(image)?;
         file.set_len(self.size())?;
         self.state()
-            .kept
+            .durable
             .iter()
-            .try_for_each(|(n, bytes)| file.write_all_at(bytes, n * SECTOR as u64))
+            .try_for_each(|(n, bytes)| file.write_all_at(bytes, n * SECTOR_SIZE as u64))
     }
 }
 
 impl State {
-    fn keep(&mut self, sectors: impl IntoIterator<Item = (u64, Sector)>) {
-        self.kept.extend(sectors);
+    fn persist(&mut self, sectors: impl IntoIterator<Item = (u64, Sector)>) {
+        self.durable.extend(sectors);
     }
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)] // a panic is how a test fails
+#[allow(clippy::unwrap_used)] // A panic is how a test fails.
 pub mod tests {
     use super::*;
 
@@ -230,69 +236,73 @@ pub mod tests {
     pub fn first_bytes(disk: &Disk) -> Vec<u8> {
         let mut bytes = vec![0; disk.size() as usize];
         disk.read(0, &mut bytes);
-        bytes.chunks(SECTOR).map(|sector| sector[0]).collect()
+        bytes.chunks(SECTOR_SIZE).map(|sector| sector[0]).collect()
     }
 
     fn write(disk: &Disk, sector: u64, byte: u8) {
-        disk.write(sector * SECTOR as u64, &[byte; SECTOR], false);
+        disk.write(sector * SECTOR_SIZE as u64, &[byte; SECTOR_SIZE], false);
     }
 
     #[test]
-    fn only_what_was_flushed_is_sure() {
-        for how in [Cut::Nothing, Cut::Beginning, Cut::AnyPart] {
+    fn only_flushed_writes_always_survive() {
+        for loss in [
+            CacheLoss::KeepNone,
+            CacheLoss::KeepPrefix,
+            CacheLoss::KeepAnySubset,
+        ] {
             let mut seen = std::collections::BTreeSet::new();
             for seed in 0..200 {
                 let disk = blank(3);
                 (0..3).for_each(|n| write(&disk, n, 1));
                 disk.flush();
                 (0..2).for_each(|n| write(&disk, n, 2));
-                disk.write(2 * SECTOR as u64, &[3; SECTOR], true);
+                disk.write(2 * SECTOR_SIZE as u64, &[3; SECTOR_SIZE], true);
                 assert_eq!(
                     first_bytes(&disk),
                     [2, 2, 3],
-                    "what was written is read before it is kept"
+                    "unflushed writes must be readable"
                 );
-                disk.cut(how, &mut Rng::new(seed));
+                disk.cut_power(loss, &mut Rng::new(seed));
                 seen.insert(first_bytes(&disk));
             }
-            let all = |wanted: &[[u8; 3]]| wanted.iter().map(|bytes| bytes.to_vec()).collect();
-            let wanted: std::collections::BTreeSet<Vec<u8>> = match how {
-                Cut::Nothing => all(&[[1, 1, 3]]),
-                Cut::Beginning => all(&[[1, 1, 3], [2, 1, 3], [2, 2, 3]]),
-                Cut::AnyPart => all(&[[1, 1, 3], [2, 1, 3], [1, 2, 3], [2, 2, 3]]),
+            let all = |expected: &[[u8; 3]]| expected.iter().map(|bytes| bytes.to_vec()).collect();
+            let expected: std::collections::BTreeSet<Vec<u8>> = match loss {
+                CacheLoss::KeepNone => all(&[[1, 1, 3]]),
+                CacheLoss::KeepPrefix => all(&[[1, 1, 3], [2, 1, 3], [2, 2, 3]]),
+                CacheLoss::KeepAnySubset => all(&[[1, 1, 3], [2, 1, 3], [1, 2, 3], [2, 2, 3]]),
             };
-            assert_eq!(seen, wanted, "{how:?}");
+            assert_eq!(seen, expected, "{loss:?}");
         }
     }
 
     #[test]
-    fn a_lying_disk_keeps_nothing() {
+    fn disk_that_ignores_flushes_loses_writes() {
         let disk = blank(2);
         write(&disk, 0, 1);
         disk.flush();
-        disk.set_lying(true);
+        disk.set_ignores_flushes(true);
         write(&disk, 0, 2);
-        disk.write(SECTOR as u64, &[2; SECTOR], true);
+        disk.write(SECTOR_SIZE as u64, &[2; SECTOR_SIZE], true);
         disk.flush();
-        assert_eq!(disk.cut(Cut::Nothing, &mut Rng::new(1)), 2);
+        assert_eq!(disk.cut_power(CacheLoss::KeepNone, &mut Rng::new(1)), 2);
         assert_eq!(first_bytes(&disk), [1, 0]);
     }
 
     #[test]
-    fn requests_fit_or_do_not() {
+    fn ranges_must_be_aligned_and_in_bounds() {
         let disk = blank(2);
-        let size = SECTOR as u64;
-        let asked = [
-            (0, SECTOR),
-            (size, SECTOR),
-            (0, 2 * SECTOR),
-            (size, 2 * SECTOR),
-            (1, SECTOR),
+        let size = SECTOR_SIZE as u64;
+        let requests = [
+            (0, SECTOR_SIZE),
+            (size, SECTOR_SIZE),
+            (0, 2 * SECTOR_SIZE),
+            (size, 2 * SECTOR_SIZE),
+            (1, SECTOR_SIZE),
             (0, 512),
-            (u64::MAX - size + 1, SECTOR),
+            (u64::MAX - size + 1, SECTOR_SIZE),
         ];
         assert_eq!(
-            asked.map(|(offset, length)| disk.fits(offset, length)),
+            requests.map(|(offset, length)| disk.is_valid_range(offset, length)),
             [true, true, true, false, false, false, false]
         );
     }

@@ -1,4 +1,5 @@
-//! What a guest boots: the kernel that `tests/setup` unpacked, and an archive with the programs that it runs.
+//! The boot image of a guest: the kernel that `tests/setup` unpacked, and an initramfs with the
+//! programs to run.
 
 use super::archive::Archive;
 use crate::lab::{hand, understudy};
@@ -8,11 +9,11 @@ use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Where the key lies inside.
-pub const KEY: &str = "/pair.key";
+/// The path of the pair's key inside the guest.
+pub const KEY_PATH: &str = "/pair.key";
 
-/// How the first process of every guest begins: devices and modules.
-const BEGIN: &str = r#"#!/bin/busybox sh
+/// The start of every guest's init script, which mounts the pseudo file systems and loads modules.
+const INIT_PROLOGUE: &str = r#"#!/bin/busybox sh
 b=/bin/busybox
 $b mount -t proc proc /proc
 $b mount -t sysfs sysfs /sys
@@ -22,32 +23,34 @@ for module in /modules/*; do
 done
 "#;
 
-/// Then for a machine of a pair: network, disk, the test's hand. `address` is a word of the kernel's command line.
-const MACHINE: &str = r#"$b ip link set lo up
+/// The rest of the init script for a machine of a pair. It sets up the network and the disk and
+/// starts the guest agent. `address` comes from the kernel command line.
+const PAIR_INIT_SCRIPT: &str = r#"$b ip link set lo up
 $b ip address add $address dev eth0
 $b ip link set eth0 up
 $b mount -t ext4 /dev/vda /disk || $b echo "the disk cannot be mounted"
 exec /bin/hand machine
 "#;
 
-/// What is in an archive besides a busybox.
+/// The content of an initramfs, in addition to busybox.
 pub struct Content<'a> {
-    /// What the first process does when devices and modules are there; `$b` is the busybox.
-    pub then: &'a str,
-    /// Folders of modules, of those that `tests/setup` made, in this order.
+    /// The commands that init runs once devices and modules are available. `$b` is the path of
+    /// busybox.
+    pub init_script: &'a str,
+    /// The directories of kernel modules, as created by `tests/setup`, in load order.
     pub modules: &'a [&'a str],
-    /// Names and files of programs.
+    /// The programs to include, each as its name in the guest and its path on the host.
     pub programs: &'a [(&'a str, PathBuf)],
     /// The pair's key.
     pub key: Option<&'a Path>,
 }
 
-/// The kernel.
+/// Returns the path of the guest kernel.
 pub fn kernel() -> PathBuf {
-    of_setup("kernel")
+    guest_file("kernel")
 }
 
-fn of_setup(name: &str) -> PathBuf {
+fn guest_file(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target/tools/guest")
         .join(name);
@@ -58,13 +61,14 @@ fn of_setup(name: &str) -> PathBuf {
     path
 }
 
-/// Makes the archive of a machine of a pair in `dir`, with the binaries under test and `key` in it.
-pub fn make(dir: &Path, key: &Path) -> PathBuf {
+/// Builds the initramfs for a machine of a pair in `dir`. It contains the binaries under test and
+/// `key`.
+pub fn build_for_pair(dir: &Path, key: &Path) -> PathBuf {
     let programs = [("understudy", understudy().to_owned()), ("hand", hand())];
-    pack(
+    build(
         dir,
         &Content {
-            then: MACHINE,
+            init_script: PAIR_INIT_SCRIPT,
             modules: &["modules"],
             programs: &programs,
             key: Some(key),
@@ -72,47 +76,54 @@ pub fn make(dir: &Path, key: &Path) -> PathBuf {
     )
 }
 
-/// Makes an archive in `dir`.
-pub fn pack(dir: &Path, content: &Content<'_>) -> PathBuf {
+/// Builds an initramfs in `dir` and returns its path.
+pub fn build(dir: &Path, content: &Content<'_>) -> PathBuf {
     let path = dir.join("initrd");
     let file = fs::File::create(&path).expect("create the archive");
-    fill(BufWriter::new(file), dir, content)
-        .unwrap_or_else(|why| panic!("the guest's archive: {why}"));
+    write_archive(BufWriter::new(file), dir, content)
+        .unwrap_or_else(|err| panic!("failed to write the guest's initramfs: {err}"));
     path
 }
 
-fn fill(to: BufWriter<fs::File>, dir: &Path, content: &Content<'_>) -> std::io::Result<()> {
-    let mut archive = Archive::begin(to)?;
+fn write_archive(
+    writer: BufWriter<fs::File>,
+    dir: &Path,
+    content: &Content<'_>,
+) -> std::io::Result<()> {
+    let mut archive = Archive::new(writer)?;
     for name in ["bin", "disk", "modules", "proc", "run", "sys", "tmp"] {
-        archive.directory(name)?;
+        archive.add_directory(name)?;
     }
-    archive.text("init", format!("{BEGIN}{}", content.then).as_bytes())?;
-    archive.program("bin/busybox", &of_setup("busybox"))?;
-    archive.link("bin/sh", "busybox")?;
+    archive.add_executable(
+        "init",
+        format!("{INIT_PROLOGUE}{}", content.init_script).as_bytes(),
+    )?;
+    archive.add_executable_file("bin/busybox", &guest_file("busybox"))?;
+    archive.add_symlink("bin/sh", "busybox")?;
     if let Some(key) = content.key {
-        archive.private(KEY.trim_start_matches('/'), key)?;
+        archive.add_private_file(KEY_PATH.trim_start_matches('/'), key)?;
     }
-    for (place, folder) in content.modules.iter().enumerate() {
-        let mut modules: Vec<_> = fs::read_dir(of_setup(folder))?.collect::<Result<_, _>>()?;
+    for (index, directory) in content.modules.iter().enumerate() {
+        let mut modules: Vec<_> = fs::read_dir(guest_file(directory))?.collect::<Result<_, _>>()?;
         modules.sort_by_key(fs::DirEntry::file_name);
         for module in modules {
-            archive.program(
-                &format!("modules/{place}-{}", module.file_name().to_string_lossy()),
+            archive.add_executable_file(
+                &format!("modules/{index}-{}", module.file_name().to_string_lossy()),
                 &module.path(),
             )?;
         }
     }
     let mut libraries = BTreeSet::new();
     for (name, binary) in content.programs {
-        // A debug build's symbols are four fifths of it.
+        // Symbols make up four fifths of a debug build.
         let stripped = dir.join(name);
         let status = Command::new("strip")
             .arg("-o")
             .args([&stripped, binary])
             .status()?;
         assert!(status.success(), "strip {}", binary.display());
-        archive.program(&format!("bin/{name}"), &stripped)?;
-        libraries.extend(libraries_of(binary)?);
+        archive.add_executable_file(&format!("bin/{name}"), &stripped)?;
+        libraries.extend(shared_libraries(binary)?);
     }
     add_libraries(&mut archive, &libraries)?;
     archive.finish()
@@ -122,27 +133,27 @@ fn add_libraries(
     archive: &mut Archive<BufWriter<fs::File>>,
     libraries: &BTreeSet<PathBuf>,
 ) -> std::io::Result<()> {
-    let inside = |path: &Path| path.to_string_lossy().trim_start_matches('/').to_owned();
-    let mut made = BTreeSet::new();
+    let archive_name = |path: &Path| path.to_string_lossy().trim_start_matches('/').to_owned();
+    let mut created = BTreeSet::new();
     for library in libraries {
-        let mut above: Vec<_> = library
+        let mut ancestors: Vec<_> = library
             .ancestors()
             .skip(1)
             .filter(|path| path.parent().is_some())
             .collect();
-        above.reverse();
-        for directory in above {
-            if made.insert(directory.to_owned()) {
-                archive.directory(&inside(directory))?;
+        ancestors.reverse();
+        for directory in ancestors {
+            if created.insert(directory.to_owned()) {
+                archive.add_directory(&archive_name(directory))?;
             }
         }
-        archive.program(&inside(library), library)?;
+        archive.add_executable_file(&archive_name(library), library)?;
     }
     Ok(())
 }
 
-/// The absolute paths in what `ldd` says: the libraries and the loader.
-fn libraries_of(binary: &Path) -> std::io::Result<Vec<PathBuf>> {
+/// Returns the absolute paths in the output of `ldd`: the shared libraries and the loader.
+fn shared_libraries(binary: &Path) -> std::io::Result<Vec<PathBuf>> {
     let output = Command::new("ldd").arg(binary).output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     Ok(text

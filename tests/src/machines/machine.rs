@@ -1,8 +1,8 @@
-//! One machine: its power, and what is said over its serial line.
+//! One virtual machine: power control and communication over its serial line.
 
-use super::disk::{Cut, Disk};
+use super::disk::{CacheLoss, Disk};
 use super::{initrd, nbd};
-use crate::engine::{PATIENCE as HOST_PATIENCE, Said, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT as HOST_PATIENCE, OutputEvent, wait_for};
 use crate::hosts::{Host, kill, only_child};
 use crate::rng::Rng;
 use rustix::process::Signal;
@@ -15,34 +15,35 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long anything inside may take. A guest is up to 35 times slower than its host, and the host may be busy.
-pub const PATIENCE: Duration = Duration::from_secs(180);
-/// Longest path of a Unix socket.
-const SOCKET_PATH: usize = 107;
-/// What is printed of a machine's last words.
-const LAST_WORDS: usize = 40;
+/// Timeout for anything inside a guest. A guest is up to 35 times slower than its host, and the
+/// host may be busy.
+pub const GUEST_TIMEOUT: Duration = Duration::from_secs(180);
+/// The maximum length of a Unix socket path.
+const MAX_SOCKET_PATH: usize = 107;
+/// The number of recent output lines that are included in a failure message.
+const RECENT_LINES: usize = 40;
 
-/// What hears every line that the machine says; true if it has taken it.
-pub type Ear = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+/// A callback for every line that the machine outputs. It returns true if it has consumed the line.
+pub type LineHandler = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 #[derive(Default)]
-struct Heard {
+struct SerialOutput {
     lines: Vec<String>,
     closed: bool,
 }
 
-/// A machine, on or off.
+/// A virtual machine, which may be on or off.
 pub struct Machine {
     pub name: String,
-    /// Where QEMU runs: it ends with the scenario.
+    /// The simulated host in which QEMU runs, so that QEMU exits with the scenario.
     pub host: Host,
     pub disk: Arc<Disk>,
-    /// Its address in the network of the two.
+    /// The machine's address in the network of the pair.
     pub address: String,
     initrd: PathBuf,
-    /// Sockets of its network card, here and there.
+    /// The datagram sockets of the network card: local and peer.
     network: [PathBuf; 2],
-    ear: Ear,
+    line_handler: LineHandler,
     running: Option<Running>,
     boots: u32,
 }
@@ -50,33 +51,33 @@ pub struct Machine {
 struct Running {
     nsenter: Child,
     pid: i32,
-    talk: UnixStream,
-    heard: Arc<(Mutex<Heard>, Condvar)>,
+    serial: UnixStream,
+    output: Arc<(Mutex<SerialOutput>, Condvar)>,
     threads: Vec<JoinHandle<()>>,
     sockets: [PathBuf; 2],
-    /// Lines before the engine was started last.
-    engine: usize,
+    /// The number of lines received before the engine was last started.
+    engine_start: usize,
 }
 
-/// What a machine is made of.
-pub struct Parts {
+/// The components of a machine.
+pub struct MachineParts {
     pub disk: Arc<Disk>,
     pub initrd: PathBuf,
-    /// Its own number in the network, 1 or 2.
+    /// The machine's host number in the network, 1 or 2.
     pub number: u8,
     pub network: [PathBuf; 2],
-    pub ear: Ear,
+    pub line_handler: LineHandler,
 }
 
 impl Machine {
-    /// A machine that is off.
-    pub fn new(host: Host, parts: Parts) -> Machine {
-        let Parts {
+    /// Creates a machine that is powered off.
+    pub fn new(host: Host, parts: MachineParts) -> Machine {
+        let MachineParts {
             disk,
             initrd,
             number,
             network,
-            ear,
+            line_handler,
         } = parts;
         Machine {
             name: host.name.clone(),
@@ -85,28 +86,28 @@ impl Machine {
             address: format!("10.9.0.{number}"),
             initrd,
             network,
-            ear,
+            line_handler,
             running: None,
             boots: 0,
         }
     }
 
-    fn console(&self) -> PathBuf {
+    fn console_log_path(&self) -> PathBuf {
         self.host
             .dir
             .with_file_name(format!("{}-console.log", self.name))
     }
 
-    /// Switches it on. It is not up yet.
-    pub fn switch_on(&mut self) {
-        assert!(self.running.is_none(), "{} is on", self.name);
+    /// Powers the machine on without waiting for it to boot.
+    pub fn power_on(&mut self) {
+        assert!(self.running.is_none(), "{} is already on", self.name);
         self.boots += 1;
         let sockets =
             ["disk", "talk"].map(|name| self.host.dir.join(format!("{name}{}.sock", self.boots)));
-        let [disk, talk] = sockets.each_ref().map(|path| listener(path));
+        let [disk, serial] = sockets.each_ref().map(|path| bind_listener(path));
         let mut command = self.host.command("qemu-system-x86_64");
         command
-            .args(self.arguments(&sockets))
+            .args(self.qemu_args(&sockets))
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         let log = fs::File::create(
@@ -116,107 +117,110 @@ impl Machine {
         )
         .expect("create a log");
         let mut nsenter = command.stderr(log).spawn().expect("run nsenter");
-        let of_disk = self.disk.clone();
+        let served_disk = self.disk.clone();
         let server = std::thread::spawn(move || {
-            // However the connection ends: with the power.
+            // The connection ends with a power cut, so errors are expected.
             let _ = disk
                 .accept()
-                .and_then(|(stream, _)| nbd::serve(stream, &of_disk));
+                .and_then(|(stream, _)| nbd::serve(stream, &served_disk));
         });
-        talk.set_nonblocking(true).expect("set a socket's mode");
+        serial.set_nonblocking(true).expect("set a socket's mode");
         let connected = wait_for(HOST_PATIENCE, || {
-            talk.accept()
+            serial
+                .accept()
                 .ok()
                 .map(Some)
                 .or_else(|| nsenter.try_wait().ok().flatten().map(|_| None))
         });
         let Some(Some((stream, _))) = connected else {
-            panic!("{}: QEMU does not start, see its log", self.name)
+            panic!("{}: QEMU failed to start; see its log", self.name)
         };
         stream.set_nonblocking(false).expect("set a socket's mode");
         let pid = wait_for(HOST_PATIENCE, || only_child(nsenter.id())).expect("nsenter forks");
-        let heard = Arc::new((Mutex::new(Heard::default()), Condvar::new()));
+        let output = Arc::new((Mutex::new(SerialOutput::default()), Condvar::new()));
         let log = self
             .host
             .dir
             .with_file_name(format!("{}-said.log", self.name));
-        let reader = listen(
-            stream.try_clone().expect("share a socket"),
-            heard.clone(),
-            self.ear.clone(),
+        let reader = spawn_reader(
+            stream.try_clone().expect("duplicate the socket"),
+            output.clone(),
+            self.line_handler.clone(),
             &log,
         );
         self.running = Some(Running {
             nsenter,
             pid,
-            talk: stream,
-            heard,
+            serial: stream,
+            output,
             threads: vec![server, reader],
             sockets,
-            engine: 0,
+            engine_start: 0,
         });
     }
 
-    fn arguments(&self, sockets: &[PathBuf; 2]) -> Vec<String> {
-        let [disk, talk] = sockets.each_ref().map(|path| path.display().to_string());
-        let [own, other] = self
+    fn qemu_args(&self, sockets: &[PathBuf; 2]) -> Vec<String> {
+        let [disk, serial] = sockets.each_ref().map(|path| path.display().to_string());
+        let [local, peer] = self
             .network
             .each_ref()
             .map(|path| path.display().to_string());
-        // A clock that is calibrated on a busy host runs many times too fast; this one has a fixed frequency. Without
-        // `no_timer_check` a machine on a busy host panics: a timer that is late is taken for one that is broken.
+        // A clock that is calibrated on a busy host runs far too fast, so use one with a fixed
+        // frequency. Without `no_timer_check`, the guest kernel mistakes a late timer on a busy
+        // host for a broken one and panics.
         let line = format!(
             "console=ttyS0 quiet panic=-1 reboot=t tsc=unstable clocksource=acpi_pm no_timer_check mitigations=off random.trust_cpu=on \
              cryptomgr.notests address={}/24",
             self.address
         );
         let number = self.address.rsplit('.').next().unwrap_or_default();
-        let mut words: Vec<String> = "-M q35,hpet=off,smbus=off,sata=off,usb=off -accel tcg,thread=multi -cpu max,-cx16 -m 384 \
+        let mut args: Vec<String> = "-M q35,hpet=off,smbus=off,sata=off,usb=off -accel tcg,thread=multi -cpu max,-cx16 -m 384 \
              -nodefaults -no-user-config -display none -no-reboot"
             .split_whitespace()
             .map(str::to_owned)
             .collect();
-        words.extend([
+        args.extend([
             "-kernel".into(),
             initrd::kernel().display().to_string(),
             "-initrd".into(),
             self.initrd.display().to_string(),
         ]);
-        words.extend(["-append".into(), line]);
-        words.extend([
+        args.extend(["-append".into(), line]);
+        args.extend([
             "-chardev".into(),
             format!(
                 "file,id=console,append=on,path={}",
-                self.console().display()
+                self.console_log_path().display()
             ),
         ]);
-        words.extend(["-serial".into(), "chardev:console".into()]);
-        words.extend([
+        args.extend(["-serial".into(), "chardev:console".into()]);
+        args.extend([
             "-blockdev".into(),
             format!(
                 "driver=nbd,node-name=disk,cache.direct=on,server.type=unix,server.path={disk}"
             ),
         ]);
-        words
+        args
             .extend(["-device".into(), "virtio-blk-pci,drive=disk,write-cache=on,logical_block_size=4096,physical_block_size=4096".into()]);
-        words.extend([
+        args.extend([
             "-netdev".into(),
             format!(
-                "dgram,id=net,local.type=unix,local.path={own},remote.type=unix,remote.path={other}"
+                "dgram,id=net,local.type=unix,local.path={local},remote.type=unix,remote.path={peer}"
             ),
         ]);
-        words.extend([
+        args.extend([
             "-device".into(),
             format!("virtio-net-pci,netdev=net,romfile=,mac=52:54:00:09:00:0{number}"),
         ]);
-        // Without an event in between a line has left the machine when the writer goes on: it comes before what follows it.
-        words.extend(["-device".into(), "virtio-serial-pci,ioeventfd=off".into()]);
-        words.extend(["-chardev".into(), format!("socket,id=talk,path={talk}")]);
-        words.extend([
+        // Without ioeventfd, a line has left the guest by the time the write returns, so it is
+        // ordered before whatever the writer does next.
+        args.extend(["-device".into(), "virtio-serial-pci,ioeventfd=off".into()]);
+        args.extend(["-chardev".into(), format!("socket,id=talk,path={serial}")]);
+        args.extend([
             "-device".into(),
             "virtserialport,chardev=talk,name=talk".into(),
         ]);
-        words
+        args
     }
 
     fn running(&self) -> &Running {
@@ -225,200 +229,211 @@ impl Machine {
             .unwrap_or_else(|| panic!("{} is off", self.name))
     }
 
-    /// The power goes; nothing is acknowledged from here on.
+    /// Cuts the power. Nothing is acknowledged after this call.
     pub fn lose_power(&self) {
         kill(self.running().pid, Signal::KILL);
     }
 
-    /// After `lose_power`: everything it had sent has arrived, and its disk keeps what it keeps. The sectors lost.
-    pub fn settle(&mut self, how: Cut, rng: &mut Rng) -> usize {
+    /// Completes a power cut after `lose_power`: receives all remaining output and applies the
+    /// cache loss to the disk. Returns the number of sectors lost.
+    pub fn finish_power_cut(&mut self, loss: CacheLoss, rng: &mut Rng) -> usize {
         let mut running = self
             .running
             .take()
             .unwrap_or_else(|| panic!("{} is off", self.name));
-        // nsenter stops itself along with its child, and must be woken.
+        // nsenter stops when its child stops, and must be resumed.
         kill(running.nsenter.id() as i32, Signal::CONT);
         running.nsenter.wait().expect("wait for a child");
-        // The server may still wait for a machine that was cut before it had looked at its disk.
+        // Unblock the NBD server in case the machine lost power before it connected to its disk.
         let _ = UnixStream::connect(&running.sockets[0]);
         running
             .threads
             .drain(..)
-            .for_each(|thread| thread.join().expect("no panic beside a machine"));
+            .for_each(|thread| thread.join().expect("helper thread did not panic"));
         running
             .sockets
             .iter()
             .for_each(|path| fs::remove_file(path).expect("remove a socket"));
-        self.disk.cut(how, rng)
+        self.disk.cut_power(loss, rng)
     }
 
-    /// Tells it something.
-    pub fn tell(&self, line: &str) {
-        let told = (&self.running().talk).write_all(format!("{line}\n").as_bytes());
-        told.unwrap_or_else(|why| {
+    /// Sends a command line to the guest agent.
+    pub fn send_command(&self, line: &str) {
+        let result = (&self.running().serial).write_all(format!("{line}\n").as_bytes());
+        result.unwrap_or_else(|err| {
             panic!(
-                "{}: cannot be told `{line}`: {why}; {}",
+                "{}: failed to send `{line}`: {err}; {}",
                 self.name,
-                self.last_words()
+                self.recent_output()
             )
         });
     }
 
     /// Starts an engine.
-    pub fn start_engine(&mut self, words: &str) {
-        let mark = self.mark();
+    pub fn start_engine(&mut self, args: &str) {
+        let mark = self.line_count();
         self.running
             .as_mut()
-            .expect("it was asked for a mark")
-            .engine = mark;
-        self.tell(&format!("engine {words}"));
+            .expect("the machine is running")
+            .engine_start = mark;
+        self.send_command(&format!("engine {args}"));
     }
 
-    /// SIGKILL to its engine, and waits for its end.
+    /// Kills the engine with SIGKILL and waits for it to exit.
     pub fn kill_engine(&self) {
-        let mark = self.mark();
-        self.tell("kill");
+        let mark = self.line_count();
+        self.send_command("kill");
         self.wait_line(mark, "ended");
     }
 
-    /// Lines so far.
-    pub fn mark(&self) -> usize {
+    /// Returns the number of lines received so far, for use as the start of a later wait.
+    pub fn line_count(&self) -> usize {
         self.running()
-            .heard
+            .output
             .0
             .lock()
-            .expect("no panic under this lock")
+            .expect("lock is not poisoned")
             .lines
             .len()
     }
 
-    /// Waits until the lines since `mark` answer the question.
-    pub fn wait<T>(&self, what: &str, mark: usize, ask: impl Fn(&[String]) -> Option<T>) -> T {
-        self.wait_heard(what, |heard| ask(&heard.lines[mark..]))
+    /// Waits until `matcher` returns a value for the lines from index `mark` on.
+    pub fn wait<T>(
+        &self,
+        description: &str,
+        mark: usize,
+        matcher: impl Fn(&[String]) -> Option<T>,
+    ) -> T {
+        self.wait_output(description, |output| matcher(&output.lines[mark..]))
     }
 
-    /// Waits for a line since `mark` that begins with `word`; the rest of it.
-    pub fn wait_line(&self, mark: usize, word: &str) -> String {
+    /// Waits for a line from index `mark` on that starts with `prefix`, and returns the rest of it.
+    pub fn wait_line(&self, mark: usize, prefix: &str) -> String {
         let rest = |line: &String| {
-            line.strip_prefix(word)
+            line.strip_prefix(prefix)
                 .map(|rest| rest.trim_start().to_owned())
         };
-        self.wait(&format!("line `{word}`"), mark, |lines| {
+        self.wait(&format!("line `{prefix}`"), mark, |lines| {
             lines.iter().find_map(rest)
         })
     }
 
-    /// Waits until what the ear has taken suffices.
-    pub fn wait_taken(&self, what: &str, done: impl Fn() -> bool) {
-        self.wait_heard(what, |_| done().then_some(()));
+    /// Waits until `done` returns true. It is rechecked after every line, including lines that the
+    /// line handler consumes.
+    pub fn wait_until(&self, description: &str, done: impl Fn() -> bool) {
+        self.wait_output(description, |_| done().then_some(()));
     }
 
-    fn wait_heard<T>(&self, what: &str, ask: impl Fn(&Heard) -> Option<T>) -> T {
-        let (lock, changed) = &*self.running().heard;
-        let end = Instant::now() + PATIENCE;
-        let mut heard = lock.lock().expect("no panic under this lock");
+    fn wait_output<T>(&self, description: &str, matcher: impl Fn(&SerialOutput) -> Option<T>) -> T {
+        let (lock, changed) = &*self.running().output;
+        let deadline = Instant::now() + GUEST_TIMEOUT;
+        let mut output = lock.lock().expect("lock is not poisoned");
         loop {
-            let failed = heard
+            let failed = output
                 .lines
                 .iter()
                 .find(|line| line.starts_with("failed "))
                 .cloned();
-            let left = end.saturating_duration_since(Instant::now());
-            let answer = if failed.is_none() { ask(&heard) } else { None };
-            if let Some(answer) = answer {
-                return answer;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let matched = if failed.is_none() {
+                matcher(&output)
+            } else {
+                None
+            };
+            if let Some(matched) = matched {
+                return matched;
             }
-            if failed.is_some() || heard.closed || left.is_zero() {
-                let why = failed.unwrap_or_else(|| {
-                    if heard.closed {
-                        "it went off".into()
+            if failed.is_some() || output.closed || remaining.is_zero() {
+                let err = failed.unwrap_or_else(|| {
+                    if output.closed {
+                        "the machine powered off".into()
                     } else {
-                        format!("within {PATIENCE:?}")
+                        format!("timed out after {GUEST_TIMEOUT:?}")
                     }
                 });
-                drop(heard);
-                panic!("{}: no {what} ({why}); {}", self.name, self.last_words());
+                drop(output);
+                panic!(
+                    "{}: failed to wait for {description} ({err}); {}",
+                    self.name,
+                    self.recent_output()
+                );
             }
-            heard = changed
-                .wait_timeout(heard, left)
-                .expect("no panic under this lock")
+            output = changed
+                .wait_timeout(output, remaining)
+                .expect("lock is not poisoned")
                 .0;
         }
     }
 
-    /// What its engine has said since it was started: events, and the lines of its log.
-    pub fn engine_said(&self) -> Vec<String> {
+    /// Returns the lines received since the engine was last started: its events and its log.
+    pub fn engine_output(&self) -> Vec<String> {
         let running = self.running();
-        running
-            .heard
-            .0
-            .lock()
-            .expect("no panic under this lock")
-            .lines[running.engine..]
+        running.output.0.lock().expect("lock is not poisoned").lines[running.engine_start..]
             .to_vec()
     }
 
-    /// Waits until what the engine has said since its start answers the question.
-    pub fn wait_engine<T>(&self, what: &str, ask: impl Fn(&[String]) -> Option<T>) -> T {
-        self.wait(what, self.running().engine, ask)
+    /// Waits until `matcher` returns a value for the lines received since the engine was last
+    /// started.
+    pub fn wait_engine<T>(&self, description: &str, matcher: impl Fn(&[String]) -> Option<T>) -> T {
+        self.wait(description, self.running().engine_start, matcher)
     }
 
-    fn last_words(&self) -> String {
-        let heard = self
+    fn recent_output(&self) -> String {
+        let output = self
             .running()
-            .heard
+            .output
             .0
             .lock()
-            .expect("no panic under this lock");
-        let lines = &heard.lines[heard.lines.len().saturating_sub(LAST_WORDS)..];
-        let console = fs::read(self.console()).unwrap_or_default();
+            .expect("lock is not poisoned");
+        let lines = &output.lines[output.lines.len().saturating_sub(RECENT_LINES)..];
+        let console = fs::read(self.console_log_path()).unwrap_or_default();
         let console =
             String::from_utf8_lossy(&console[console.len().saturating_sub(2000)..]).into_owned();
-        format!("it said\n{}\nconsole\n{console}", lines.join("\n"))
+        format!("recent output:\n{}\nconsole:\n{console}", lines.join("\n"))
     }
 }
 
-/// State and data that an engine's lines name last.
+/// Returns the latest state and data state in an engine's output.
 pub fn last_state(lines: &[String]) -> Option<(String, String)> {
     lines
         .iter()
         .rev()
         .filter_map(|line| line.strip_prefix("said "))
-        .find_map(|line| match Said::parse(line) {
-            Said::State { state, data, .. } => Some((state, data)),
+        .find_map(|line| match OutputEvent::parse(line) {
+            OutputEvent::State { state, data, .. } => Some((state, data)),
             _ => None,
         })
 }
 
-/// Exit code of an engine that has ended, by its lines.
+/// Returns the exit code in an engine's output, or `None` if it is still running.
 pub fn exit_code(lines: &[String]) -> Option<i32> {
     lines
         .iter()
         .find_map(|line| line.strip_prefix("ended ")?.parse().ok())
 }
 
-/// Whether an engine has said that it is ready.
+/// Returns true if an engine's output reports that it is ready.
 pub fn is_ready(lines: &[String]) -> bool {
     lines
         .iter()
         .filter_map(|line| line.strip_prefix("said "))
-        .any(|line| Said::parse(line) == Said::Ready)
+        .any(|line| OutputEvent::parse(line) == OutputEvent::Ready)
 }
 
-fn listener(path: &Path) -> UnixListener {
+fn bind_listener(path: &Path) -> UnixListener {
     let length = path.as_os_str().len();
     assert!(
-        length <= SOCKET_PATH,
+        length <= MAX_SOCKET_PATH,
         "{} is too long for a socket: choose a shorter UNDERSTUDY_TEST_DIR",
         path.display()
     );
-    UnixListener::bind(path).unwrap_or_else(|why| panic!("{}: {why}", path.display()))
+    UnixListener::bind(path).unwrap_or_else(|err| panic!("{}: {err}", path.display()))
 }
 
-fn listen(
+fn spawn_reader(
     stream: UnixStream,
-    heard: Arc<(Mutex<Heard>, Condvar)>,
-    ear: Ear,
+    output: Arc<(Mutex<SerialOutput>, Condvar)>,
+    line_handler: LineHandler,
     copy: &Path,
 ) -> JoinHandle<()> {
     let mut copy = fs::File::options()
@@ -427,27 +442,27 @@ fn listen(
         .open(copy)
         .expect("open a log");
     std::thread::spawn(move || {
-        let (lock, changed) = &*heard;
+        let (lock, changed) = &*output;
         let (mut stream, mut bytes) = (BufReader::new(stream), Vec::new());
-        // Half a line, said while the power went, is none.
+        // A partial line, interrupted by the power cut, is discarded.
         while stream
             .read_until(b'\n', &mut bytes)
             .is_ok_and(|_| bytes.ends_with(b"\n"))
         {
             let line = String::from_utf8_lossy(&bytes).trim_end().to_owned();
             bytes.clear();
-            let taken = ear(&line);
-            // Under the lock also when it was taken: who waits must not miss it.
-            let mut heard = lock.lock().expect("no panic under this lock");
-            if !taken {
-                // A copy for humans only.
+            let consumed = line_handler(&line);
+            // Take the lock even for a consumed line, so that a waiter cannot miss the wakeup.
+            let mut output = lock.lock().expect("lock is not poisoned");
+            if !consumed {
+                // The copy is only for debugging.
                 let _ = writeln!(copy, "{line}");
-                heard.lines.push(line);
+                output.lines.push(line);
             }
-            drop(heard);
+            drop(output);
             changed.notify_all();
         }
-        lock.lock().expect("no panic under this lock").closed = true;
+        lock.lock().expect("lock is not poisoned").closed = true;
         changed.notify_all();
     })
 }

@@ -1,26 +1,30 @@
-//! Virtual machines whose power is cut: QEMU without hardware support, Debian's kernel, a disk that drops what was not
-//! flushed, and two of them with a network between.
+//! Power failure tests with virtual machines. Two QEMU guests (software emulation, Debian's kernel)
+//! are connected by a network, and their disks lose unflushed writes.
 //!
-//! `disk` is the disk with its volatile cache and `nbd` the way a machine reaches it; `archive` and `initrd` make what a
-//! machine boots; `machine` starts it, cuts its power and talks to it; `inside` is the other end of that talk, within the
-//! machine; `record` is what the test was told and must find again; `stand` what a resync has to compare by the table; `story` a pair, its cuts and what is expected then.
-//! `elsewhere` runs a whole scenario within one machine.
+//! - `disk` simulates a disk with a volatile write cache, and `nbd` exports it to a guest.
+//! - `archive` and `initrd` build the boot image.
+//! - `machine` starts a guest, cuts its power and communicates with it; `guest_agent` is the other
+//!   end, inside the guest.
+//! - `record` tracks the acknowledged writes and checks that they survive.
+//! - `resync_scope` predicts how much a resync must compare.
+//! - `power_cut_pair` drives a pair through power cuts and checks the outcome.
+//! - `guest_scenario` runs a complete scenario inside one guest.
 
 mod archive;
 mod disk;
-mod elsewhere;
+pub mod guest_agent;
+mod guest_scenario;
 pub mod initrd;
-pub mod inside;
 mod machine;
 mod nbd;
+mod power_cut_pair;
 mod record;
-mod stand;
-mod story;
+mod resync_scope;
 
-pub use disk::{Cut, Disk};
-pub use elsewhere::scenario_in_guest;
+pub use disk::{CacheLoss, Disk};
+pub use guest_scenario::scenario_in_guest;
 pub use nbd::serve;
-pub use story::{Kind, Story, deck};
+pub use power_cut_pair::{PowerCutKind, PowerCutPair, shuffled_kinds};
 
 /// The tests that boot a guest in QEMU.
 pub const GUESTS: testbed::SlowSuite = testbed::SlowSuite {

@@ -1,7 +1,8 @@
-//! The network block device protocol, as much of it as QEMU needs: one export, reads, writes, flushes. Integers are big
-//! endian; the numbers are those of the protocol's description (NetworkBlockDevice/nbd, doc/proto.md).
+//! The subset of the Network Block Device protocol that QEMU needs: one export with reads, writes
+//! and flushes. Integers are big-endian. The constants come from the protocol specification
+//! (NetworkBlockDevice/nbd, doc/proto.md).
 
-use super::disk::{Disk, SECTOR};
+use super::disk::{Disk, SECTOR_SIZE};
 use std::io::{self, Read, Write};
 
 const HELLO: u64 = u64::from_be_bytes(*b"NBDMAGIC");
@@ -10,9 +11,9 @@ const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
 const REQUEST: u32 = 0x2560_9513;
 const REPLY: u32 = 0x6744_6698;
 
-/// Fixed newstyle, and no zeros after the old kind of answer.
+/// `NBD_FLAG_FIXED_NEWSTYLE` and `NBD_FLAG_NO_ZEROES`.
 const HANDSHAKE_FLAGS: u16 = 1 | 2;
-/// Flags are valid; flush; forced unit access.
+/// `NBD_FLAG_HAS_FLAGS`, `NBD_FLAG_SEND_FLUSH` and `NBD_FLAG_SEND_FUA`.
 const EXPORT_FLAGS: u16 = 1 | 4 | 8;
 
 const OPT_ABORT: u32 = 2;
@@ -31,11 +32,11 @@ const FLUSH: u16 = 3;
 const FLAG_FUA: u16 = 1;
 const EINVAL: u32 = 22;
 
-/// Bytes of one request, and of one option.
-const MOST: u32 = 32 << 20;
-const MOST_OPTION: u32 = 4096;
+/// The maximum sizes of a request and of an option, in bytes.
+const MAX_REQUEST_SIZE: u32 = 32 << 20;
+const MAX_OPTION_SIZE: u32 = 4096;
 
-/// Serves one connection to its end. What its client had sent by then has been done.
+/// Serves one connection until it closes. On return, all requests received have been processed.
 pub fn serve<S: Read + Write>(mut stream: S, disk: &Disk) -> io::Result<()> {
     if !negotiate(&mut stream, disk)? {
         return Ok(());
@@ -44,18 +45,18 @@ pub fn serve<S: Read + Write>(mut stream: S, disk: &Disk) -> io::Result<()> {
     loop {
         let mut header = [0; 28];
         match stream.read_exact(&mut header) {
-            Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+            Err(err) if err.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             other => other?,
         }
         let request = Request::parse(&header)?;
         if request.kind == DISCONNECT {
             return Ok(());
         }
-        if matches!(request.kind, WRITE | FLUSH) && !disk.goes_on() {
-            // Neither done nor answered: the power goes.
+        if matches!(request.kind, WRITE | FLUSH) && !disk.admit_operation() {
+            // The disk has stalled for a power cut: neither perform the request nor reply.
             return io::copy(&mut stream, &mut io::sink()).map(drop);
         }
-        answer(&mut stream, disk, &request, &mut buffer)?;
+        handle_request(&mut stream, disk, &request, &mut buffer)?;
     }
 }
 
@@ -70,50 +71,53 @@ struct Request {
 impl Request {
     fn parse(header: &[u8; 28]) -> io::Result<Request> {
         let mut rest = &header[..];
-        must_be(
+        check_magic(
             u64::from(REQUEST),
-            u64::from(take_u32(&mut rest)?),
+            u64::from(read_u32(&mut rest)?),
             "a request",
         )?;
-        let (flags, kind) = (take_u16(&mut rest)?, take_u16(&mut rest)?);
+        let (flags, kind) = (read_u16(&mut rest)?, read_u16(&mut rest)?);
         let mut cookie = [0; 8];
         rest.read_exact(&mut cookie)?;
         let request = Request {
             flags,
             kind,
             cookie,
-            offset: take_u64(&mut rest)?,
-            length: take_u32(&mut rest)?,
+            offset: read_u64(&mut rest)?,
+            length: read_u32(&mut rest)?,
         };
-        if request.length > MOST {
-            Err(wrong(format!("a request of {} bytes", request.length)))
+        if request.length > MAX_REQUEST_SIZE {
+            Err(protocol_error(format!(
+                "request too large: {} bytes",
+                request.length
+            )))
         } else {
             Ok(request)
         }
     }
 }
 
-fn answer(
+fn handle_request(
     stream: &mut (impl Read + Write),
     disk: &Disk,
     request: &Request,
     buffer: &mut Vec<u8>,
 ) -> io::Result<()> {
-    let (length, through) = (request.length as usize, request.flags & FLAG_FUA != 0);
+    let (length, fua) = (request.length as usize, request.flags & FLAG_FUA != 0);
     buffer.clear();
     if request.kind == WRITE {
         buffer.resize(length, 0);
         stream.read_exact(buffer)?;
     }
-    let fits = disk.fits(request.offset, length);
+    let is_valid = disk.is_valid_range(request.offset, length);
     let error = match request.kind {
-        READ if fits => {
+        READ if is_valid => {
             buffer.resize(length, 0);
             disk.read(request.offset, buffer);
             0
         }
-        WRITE if fits => {
-            disk.write(request.offset, buffer, through);
+        WRITE if is_valid => {
+            disk.write(request.offset, buffer, fua);
             0
         }
         FLUSH => {
@@ -134,7 +138,7 @@ fn answer(
     stream.write_all(&reply)
 }
 
-/// True when the client has chosen the export, false when it went.
+/// Runs the handshake. Returns true if the client selected the export, and false if it aborted.
 fn negotiate(stream: &mut (impl Read + Write), disk: &Disk) -> io::Result<bool> {
     stream.write_all(
         &[
@@ -144,12 +148,12 @@ fn negotiate(stream: &mut (impl Read + Write), disk: &Disk) -> io::Result<bool> 
         ]
         .concat(),
     )?;
-    take_u32(stream)?;
+    read_u32(stream)?;
     loop {
-        must_be(OPTION, take_u64(stream)?, "an option")?;
-        let (option, length) = (take_u32(stream)?, take_u32(stream)?);
-        if length > MOST_OPTION {
-            return Err(wrong(format!("an option of {length} bytes")));
+        check_magic(OPTION, read_u64(stream)?, "an option")?;
+        let (option, length) = (read_u32(stream)?, read_u32(stream)?);
+        if length > MAX_OPTION_SIZE {
+            return Err(protocol_error(format!("option too large: {length} bytes")));
         }
         stream.read_exact(&mut vec![0; length as usize])?;
         match option {
@@ -160,88 +164,95 @@ fn negotiate(stream: &mut (impl Read + Write), disk: &Disk) -> io::Result<bool> 
                     &EXPORT_FLAGS.to_be_bytes(),
                 ]
                 .concat();
-                let sizes = [SECTOR as u32, SECTOR as u32, MOST]
+                let sizes = [SECTOR_SIZE as u32, SECTOR_SIZE as u32, MAX_REQUEST_SIZE]
                     .map(u32::to_be_bytes)
                     .concat();
-                reply(stream, option, REP_INFO, &export)?;
-                reply(
+                send_option_reply(stream, option, REP_INFO, &export)?;
+                send_option_reply(
                     stream,
                     option,
                     REP_INFO,
                     &[&INFO_BLOCK_SIZE.to_be_bytes()[..], &sizes].concat(),
                 )?;
-                reply(stream, option, REP_ACK, &[])?;
+                send_option_reply(stream, option, REP_ACK, &[])?;
                 if option == OPT_GO {
                     return Ok(true);
                 }
             }
             OPT_ABORT => {
-                reply(stream, option, REP_ACK, &[])?;
+                send_option_reply(stream, option, REP_ACK, &[])?;
                 return Ok(false);
             }
-            _ => reply(stream, option, REP_ERR_UNSUP, &[])?,
+            _ => send_option_reply(stream, option, REP_ERR_UNSUP, &[])?,
         }
     }
 }
 
-fn reply(stream: &mut impl Write, option: u32, kind: u32, data: &[u8]) -> io::Result<()> {
+fn send_option_reply(
+    stream: &mut impl Write,
+    option: u32,
+    kind: u32,
+    data: &[u8],
+) -> io::Result<()> {
     let length = data.len() as u32;
-    let head = [
+    let header = [
         &OPTION_REPLY.to_be_bytes()[..],
         &option.to_be_bytes(),
         &kind.to_be_bytes(),
         &length.to_be_bytes(),
     ]
     .concat();
-    stream.write_all(&[&head, data].concat())
+    stream.write_all(&[&header, data].concat())
 }
 
-fn wrong(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn protocol_error(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-fn must_be(wanted: u64, found: u64, what: &str) -> io::Result<()> {
-    if wanted == found {
+fn check_magic(expected: u64, found: u64, context: &str) -> io::Result<()> {
+    if expected == found {
         Ok(())
     } else {
-        Err(wrong(format!("{found:#x} is no beginning of {what}")))
+        Err(protocol_error(format!(
+            "invalid magic number {found:#x} for {context}"
+        )))
     }
 }
 
-fn take<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     stream.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
-fn take_u16(stream: &mut impl Read) -> io::Result<u16> {
-    take(stream).map(u16::from_be_bytes)
+fn read_u16(stream: &mut impl Read) -> io::Result<u16> {
+    read_array(stream).map(u16::from_be_bytes)
 }
 
-fn take_u32(stream: &mut impl Read) -> io::Result<u32> {
-    take(stream).map(u32::from_be_bytes)
+fn read_u32(stream: &mut impl Read) -> io::Result<u32> {
+    read_array(stream).map(u32::from_be_bytes)
 }
 
-fn take_u64(stream: &mut impl Read) -> io::Result<u64> {
-    take(stream).map(u64::from_be_bytes)
+fn read_u64(stream: &mut impl Read) -> io::Result<u64> {
+    read_array(stream).map(u64::from_be_bytes)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)] // a panic is how a test fails
+#[allow(clippy::unwrap_used)] // A panic is how a test fails.
 mod tests {
     use super::super::disk::tests::{blank, first_bytes};
     use super::*;
     use std::os::unix::net::UnixStream;
 
-    /// A client that has chosen the export, and the size it was told.
-    fn client(disk: &std::sync::Arc<Disk>) -> (UnixStream, u64) {
+    /// Connects a client and selects the export. Returns the stream and the export's size.
+    fn connect(disk: &std::sync::Arc<Disk>) -> (UnixStream, u64) {
         let (mut client, server) = UnixStream::pair().unwrap();
         let disk = disk.clone();
         std::thread::spawn(move || serve(server, &disk));
         let mut hello = [0; 18];
         client.read_exact(&mut hello).unwrap();
         client.write_all(&3_u32.to_be_bytes()).unwrap();
-        // Structured replies (8) are refused, then the export is chosen.
+        // The request for structured replies (8) is rejected, and then the export is selected.
         for option in [8_u32, OPT_GO] {
             client
                 .write_all(
@@ -255,11 +266,11 @@ mod tests {
                 .unwrap();
         }
         let mut size = 0;
-        for wanted in [REP_ERR_UNSUP, REP_INFO, REP_INFO, REP_ACK] {
-            must_be(OPTION_REPLY, take_u64(&mut client).unwrap(), "a reply").unwrap();
-            take_u32(&mut client).unwrap();
-            assert_eq!(take_u32(&mut client).unwrap(), wanted);
-            let length = take_u32(&mut client).unwrap();
+        for expected in [REP_ERR_UNSUP, REP_INFO, REP_INFO, REP_ACK] {
+            check_magic(OPTION_REPLY, read_u64(&mut client).unwrap(), "a reply").unwrap();
+            read_u32(&mut client).unwrap();
+            assert_eq!(read_u32(&mut client).unwrap(), expected);
+            let length = read_u32(&mut client).unwrap();
             let mut data = vec![0; length as usize];
             client.read_exact(&mut data).unwrap();
             if data.len() == 12 {
@@ -269,7 +280,7 @@ mod tests {
         (client, size)
     }
 
-    fn ask(
+    fn send_request(
         client: &mut UnixStream,
         kind: u16,
         flags: u16,
@@ -277,7 +288,7 @@ mod tests {
         length: u32,
         data: &[u8],
     ) -> u32 {
-        let head = [
+        let header = [
             &REQUEST.to_be_bytes()[..],
             &flags.to_be_bytes(),
             &kind.to_be_bytes(),
@@ -287,7 +298,7 @@ mod tests {
         client
             .write_all(
                 &[
-                    &head[..],
+                    &header[..],
                     &offset.to_be_bytes(),
                     &length.to_be_bytes(),
                     data,
@@ -295,45 +306,57 @@ mod tests {
                 .concat(),
             )
             .unwrap();
-        must_be(
+        check_magic(
             u64::from(REPLY),
-            u64::from(take_u32(client).unwrap()),
+            u64::from(read_u32(client).unwrap()),
             "a reply",
         )
         .unwrap();
-        let error = take_u32(client).unwrap();
-        assert_eq!(&take::<8>(client).unwrap(), b"a cookie");
+        let error = read_u32(client).unwrap();
+        assert_eq!(&read_array::<8>(client).unwrap(), b"a cookie");
         error
     }
 
     #[test]
-    fn a_client_reads_writes_and_flushes() {
+    fn client_can_read_write_and_flush() {
         let disk = std::sync::Arc::new(blank(4));
-        let (mut client, size) = client(&disk);
-        assert_eq!(size, 4 * SECTOR as u64);
-        let length = SECTOR as u32;
-        assert_eq!(ask(&mut client, WRITE, 0, 0, length, &[1; SECTOR]), 0);
-        assert_eq!(ask(&mut client, FLUSH, 0, 0, 0, &[]), 0);
-        assert_eq!(ask(&mut client, WRITE, 0, 0, length, &[2; SECTOR]), 0);
+        let (mut client, size) = connect(&disk);
+        assert_eq!(size, 4 * SECTOR_SIZE as u64);
+        let length = SECTOR_SIZE as u32;
         assert_eq!(
-            ask(
+            send_request(&mut client, WRITE, 0, 0, length, &[1; SECTOR_SIZE]),
+            0
+        );
+        assert_eq!(send_request(&mut client, FLUSH, 0, 0, 0, &[]), 0);
+        assert_eq!(
+            send_request(&mut client, WRITE, 0, 0, length, &[2; SECTOR_SIZE]),
+            0
+        );
+        assert_eq!(
+            send_request(
                 &mut client,
                 WRITE,
                 FLAG_FUA,
                 u64::from(length),
                 length,
-                &[3; SECTOR]
+                &[3; SECTOR_SIZE]
             ),
             0
         );
         assert_eq!(
-            ask(&mut client, WRITE, 0, 512, 512, &[9; 512]),
+            send_request(&mut client, WRITE, 0, 512, 512, &[9; 512]),
             EINVAL,
-            "half a sector"
+            "a partial sector must be rejected"
         );
-        assert_eq!(ask(&mut client, READ, 0, 0, length, &[]), 0);
-        assert_eq!(take::<SECTOR>(&mut client).unwrap(), [2; SECTOR]);
-        disk.cut(super::super::Cut::Nothing, &mut crate::rng::Rng::new(1));
+        assert_eq!(send_request(&mut client, READ, 0, 0, length, &[]), 0);
+        assert_eq!(
+            read_array::<SECTOR_SIZE>(&mut client).unwrap(),
+            [2; SECTOR_SIZE]
+        );
+        disk.cut_power(
+            super::super::CacheLoss::KeepNone,
+            &mut crate::rng::Rng::new(1),
+        );
         assert_eq!(first_bytes(&disk), [1, 3, 0, 0]);
     }
 }

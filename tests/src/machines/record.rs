@@ -1,74 +1,76 @@
-//! What the application was told, kept outside of the machines, and what must be found of it again.
+//! Records, outside the guests, which writes were acknowledged, and checks that they are present
+//! later.
 //!
-//! A line `i KEY VERSION [removes]` comes before a version is written, a line `a KEY VERSION [flushed]` when that has been
-//! acknowledged. Keys: `s THREAD SLOT`, `l THREAD`, `n THREAD NAME` of the current ledger, `c FILE BLOCK` of the cold files:
-//! those that were there before the first start, and are changed in place, a block now and then.
+//! A line `i KEY VERSION [removes]` precedes the write of a version, and `a KEY VERSION [flushed]`
+//! follows its acknowledgement. The keys `s THREAD SLOT`, `l THREAD` and `n THREAD NAME` are
+//! registers of the current ledger. `c FILE BLOCK` is a block of a cold file; these files exist
+//! before the first start and are occasionally modified in place.
 
-use super::inside::{BLOCK, BLOCKS, COLD, THREADS, cold_block, cold_path};
+use super::guest_agent::{BLOCK_SIZE, BLOCKS_PER_FILE, COLD_FILES, THREADS, cold_block, cold_path};
 use crate::ledger::{
-    Flushed, Notes, Op, Register, SLOTS, Seen, check_final, check_flushed, read_all,
+    Flushed, Observed, Op, OpHistory, Register, SLOTS, check_final, check_flushed, read_all,
 };
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// What must be there of what was acknowledged.
+/// Selects which writes must have survived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Must {
-    /// Everything: a machine that had it went on.
+pub enum Durability {
+    /// All acknowledged writes, because a machine that had them kept running.
     Acknowledged,
-    /// What was flushed.
+    /// Only flushed writes.
     Flushed,
 }
 
-/// A key as the words of a line.
-pub fn words(register: Register) -> String {
+/// Formats a register as a key of the line protocol.
+pub fn register_key(register: Register) -> String {
     match register {
-        Register::Slot(t, n) => format!("s {t} {n}"),
-        Register::Log(t) => format!("l {t} 0"),
-        Register::Name(t, n) => format!("n {t} {n}"),
+        Register::Slot(thread, n) => format!("s {thread} {n}"),
+        Register::Log(thread) => format!("l {thread} 0"),
+        Register::Name(thread, n) => format!("n {thread} {n}"),
     }
 }
 
-/// One ledger: a directory that the application works in from one start to its end.
+/// One ledger: the directory that one run of the workload writes to.
 #[derive(Default)]
-struct Book {
-    notes: Notes,
+struct LedgerRecord {
+    history: OpHistory,
     flushed: Flushed,
-    /// What it shows from now on: nobody writes in it any more, and all of it is on both disks.
-    settled: Option<Vec<(Register, Seen)>>,
+    /// The final content, once the ledger is no longer written and is durable on both disks.
+    final_state: Option<Vec<(Register, Observed)>>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Block {
+struct ColdBlock {
     issued: u64,
     acknowledged: u64,
     flushed: u64,
 }
 
-/// Everything.
+/// The history of all ledgers and cold blocks.
 #[derive(Default)]
-pub struct Record {
-    books: BTreeMap<u32, Book>,
+pub struct WriteRecord {
+    ledgers: BTreeMap<u32, LedgerRecord>,
     current: u32,
-    cold: BTreeMap<(u64, u64), Block>,
-    moment: u64,
+    cold: BTreeMap<(u64, u64), ColdBlock>,
+    logical_clock: u64,
     acknowledged: u64,
 }
 
-impl Record {
-    /// The application begins ledger `number`.
-    pub fn begin(&mut self, number: u32) {
+impl WriteRecord {
+    /// Starts recording ledger `number`.
+    pub fn begin_ledger(&mut self, number: u32) {
         self.current = number;
-        self.books.insert(number, Book::default());
+        self.ledgers.insert(number, LedgerRecord::default());
     }
 
-    /// Operations acknowledged so far, and how many of their last versions were flushed.
+    /// Returns the number of operations acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
 
-    /// The highest version of a cold block.
+    /// Returns the highest version issued for any cold block.
     pub fn highest_stamp(&self) -> u64 {
         self.cold
             .values()
@@ -77,10 +79,10 @@ impl Record {
             .unwrap_or(0)
     }
 
-    /// Takes a line. `None` if it is none of these.
-    pub fn take(&mut self, line: &str) -> Option<()> {
-        let words: Vec<&str> = line.split(' ').collect();
-        let &[what, key, first, second, version, flag] = words.as_slice() else {
+    /// Records one line. Returns `None` if the line is not part of this protocol.
+    pub fn record_line(&mut self, line: &str) -> Option<()> {
+        let fields: Vec<&str> = line.split(' ').collect();
+        let &[kind, key, first, second, version, flag] = fields.as_slice() else {
             return None;
         };
         let (first, second, version) = (
@@ -88,94 +90,98 @@ impl Record {
             second.parse().ok()?,
             version.parse().ok()?,
         );
-        self.moment += 1;
-        self.acknowledged += u64::from(what == "a");
+        self.logical_clock += 1;
+        self.acknowledged += u64::from(kind == "a");
         if key == "c" {
-            self.take_cold(what, (first, second), version, flag);
+            self.record_cold_write(kind, (first, second), version, flag);
             return Some(());
         }
-        let (t, n) = (first as usize, second as usize);
+        let (thread, n) = (first as usize, second as usize);
         let register = match key {
-            "s" => Register::Slot(t, n),
-            "l" => Register::Log(t),
-            "n" => Register::Name(t, n),
+            "s" => Register::Slot(thread, n),
+            "l" => Register::Log(thread),
+            "n" => Register::Name(thread, n),
             _ => return None,
         };
-        let book = self.books.get_mut(&self.current)?;
-        if what == "i" {
+        let ledger = self.ledgers.get_mut(&self.current)?;
+        if kind == "i" {
             let op = Op {
-                issued: self.moment,
+                issued: self.logical_clock,
                 acknowledged: u64::MAX,
                 removes: flag == "removes",
                 flushed: false,
             };
-            book.notes.entry(register).or_default().push(op);
+            ledger.history.entry(register).or_default().push(op);
             return Some(());
         }
-        book.notes
+        ledger
+            .history
             .get_mut(&register)?
             .get_mut(version as usize - 1)?
-            .acknowledged = self.moment;
+            .acknowledged = self.logical_clock;
         if flag == "flushed" {
-            book.flush(register, version);
+            ledger.flush(register, version);
         }
         Some(())
     }
 
-    fn take_cold(&mut self, what: &str, at: (u64, u64), version: u64, flag: &str) {
-        let block = self.cold.entry(at).or_default();
-        if what == "i" {
+    fn record_cold_write(&mut self, kind: &str, position: (u64, u64), version: u64, flag: &str) {
+        let block = self.cold.entry(position).or_default();
+        if kind == "i" {
             block.issued = version;
             return;
         }
         block.acknowledged = version;
         if flag == "flushed" {
-            // The whole file was flushed, and its one writer had no other block under way.
+            // The whole file was flushed, and its only writer had no other block in flight.
             self.cold
-                .range_mut((at.0, 0)..(at.0 + 1, 0))
+                .range_mut((position.0, 0)..(position.0 + 1, 0))
                 .for_each(|(_, block)| block.flushed = block.acknowledged);
         }
     }
 
-    /// What is missing in the tree at `root`, a line each. With `current_only`, what was settled before is not looked at.
-    pub fn missing(&self, root: &Path, must: Must) -> Vec<String> {
-        let mut missing = self.missing_cold(root, must);
-        for (number, book) in &self.books {
-            let seen = read_all(&root.join(format!("ledger{number}")), THREADS);
-            if let Some(settled) = &book.settled {
-                let changed = settled.iter().zip(&seen).filter(|(was, is)| was != is);
-                missing.extend(changed.map(|(was, is)| {
-                    format!("ledger {number}: {was:?} was settled, {is:?} is there")
+    /// Returns one line for each required write that is missing from the tree at `root`.
+    pub fn find_missing(&self, root: &Path, required: Durability) -> Vec<String> {
+        let mut missing = self.find_missing_cold(root, required);
+        for (number, ledger) in &self.ledgers {
+            let observed = read_all(&root.join(format!("ledger{number}")), THREADS);
+            if let Some(final_state) = &ledger.final_state {
+                let changed = final_state
+                    .iter()
+                    .zip(&observed)
+                    .filter(|(expected, actual)| expected != actual);
+                missing.extend(changed.map(|(expected, actual)| {
+                    format!("ledger {number}: final value was {expected:?}, found {actual:?}")
                 }));
                 continue;
             }
-            let verdict = match must {
-                Must::Acknowledged => check_final(&book.notes, &seen),
-                Must::Flushed => check_flushed(&book.notes, &book.flushed, &seen),
+            let result = match required {
+                Durability::Acknowledged => check_final(&ledger.history, &observed),
+                Durability::Flushed => check_flushed(&ledger.history, &ledger.flushed, &observed),
             };
             missing.extend(
-                verdict
+                result
                     .lost
                     .into_iter()
-                    .chain(verdict.disorder)
+                    .chain(result.violations)
                     .map(|line| format!("ledger {number}: {line}")),
             );
         }
         missing
     }
 
-    fn missing_cold(&self, root: &Path, must: Must) -> Vec<String> {
+    fn find_missing_cold(&self, root: &Path, required: Durability) -> Vec<String> {
         let mut missing = Vec::new();
         for (&(file, n), block) in &self.cold {
-            let least = if must == Must::Acknowledged {
+            let min_version = if required == Durability::Acknowledged {
                 block.acknowledged
             } else {
                 block.flushed
             };
-            let seen = read_cold(root, file, n);
-            if !seen.is_some_and(|version| (least..=block.issued).contains(&version)) {
+            let observed = read_cold(root, file, n);
+            if !observed.is_some_and(|version| (min_version..=block.issued).contains(&version)) {
                 missing.push(format!(
-                    "block {n} of cold file {file} is at {seen:?}, {must:?} {least}, written {}",
+                    "block {n} of cold file {file} is at {observed:?}, {required:?} {min_version}, written {}",
                     block.issued
                 ));
             }
@@ -183,17 +189,23 @@ impl Record {
         missing
     }
 
-    /// How many last versions were flushed: what a check for them can find missing.
-    pub fn flushed(&self) -> usize {
-        let open = self.books.values().filter(|book| book.settled.is_none());
-        open.map(|book| book.flushed.len()).sum::<usize>()
+    /// Returns the number of registers and blocks with a flushed version, which is how many a check
+    /// could find missing.
+    pub fn flushed_count(&self) -> usize {
+        let open = self
+            .ledgers
+            .values()
+            .filter(|ledger| ledger.final_state.is_none());
+        open.map(|ledger| ledger.flushed.len()).sum::<usize>()
             + self.cold.values().filter(|block| block.flushed > 0).count()
     }
 
-    /// What the tree at `root` shows is what there is, on both disks: later it must be there again.
-    pub fn settle(&mut self, root: &Path) {
-        for (number, book) in &mut self.books {
-            book.settled
+    /// Takes the content of the tree at `root`, which is durable on both disks, as the baseline
+    /// that later checks require.
+    pub fn set_baseline(&mut self, root: &Path) {
+        for (number, ledger) in &mut self.ledgers {
+            ledger
+                .final_state
                 .get_or_insert_with(|| read_all(&root.join(format!("ledger{number}")), THREADS));
         }
         for (&(file, n), block) in &mut self.cold {
@@ -203,15 +215,16 @@ impl Record {
     }
 }
 
-impl Book {
-    /// A flush of a file of slots is one of all its slots; each thread has one operation under way at a time.
+impl LedgerRecord {
+    /// Records a flush. Flushing a slot file covers all of its slots, because each thread has only
+    /// one operation in flight.
     fn flush(&mut self, register: Register, version: u64) {
         self.flushed.insert(register, version);
-        let Register::Slot(t, _) = register else {
+        let Register::Slot(thread, _) = register else {
             return;
         };
-        for slot in (0..SLOTS).map(|n| Register::Slot(t, n)) {
-            let ops = self.notes.get(&slot).map_or(&[][..], Vec::as_slice);
+        for slot in (0..SLOTS).map(|n| Register::Slot(thread, n)) {
+            let ops = self.history.get(&slot).map_or(&[][..], Vec::as_slice);
             if let Some(last) = ops.iter().rposition(|op| op.acknowledged != u64::MAX) {
                 self.flushed.insert(slot, last as u64 + 1);
             }
@@ -219,12 +232,12 @@ impl Book {
     }
 }
 
-/// The version of a block of a cold file; none when it is torn.
+/// Reads the version of a cold block. Returns `None` if the block is torn or unreadable.
 fn read_cold(root: &Path, file: u64, n: u64) -> Option<u64> {
-    let mut bytes = vec![0; BLOCK];
+    let mut bytes = vec![0; BLOCK_SIZE];
     std::fs::File::open(cold_path(root, file))
         .ok()?
-        .read_exact_at(&mut bytes, n * BLOCK as u64)
+        .read_exact_at(&mut bytes, n * BLOCK_SIZE as u64)
         .ok()?;
     let version = std::str::from_utf8(&bytes)
         .ok()?
@@ -235,11 +248,13 @@ fn read_cold(root: &Path, file: u64, n: u64) -> Option<u64> {
     (cold_block(file, n, version) == bytes).then_some(version)
 }
 
-/// Makes the cold files below `root`, at version 0.
-pub fn make_cold(root: &Path) -> std::io::Result<()> {
+/// Creates the cold files in `root`, at version 0.
+pub fn create_cold_files(root: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(root.join("cold"))?;
-    (0..COLD).try_for_each(|file| {
-        let content: Vec<u8> = (0..BLOCKS).flat_map(|n| cold_block(file, n, 0)).collect();
+    (0..COLD_FILES).try_for_each(|file| {
+        let content: Vec<u8> = (0..BLOCKS_PER_FILE)
+            .flat_map(|n| cold_block(file, n, 0))
+            .collect();
         std::fs::write(cold_path(root, file), content)
     })
 }

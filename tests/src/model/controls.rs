@@ -1,8 +1,9 @@
-//! Two plain directories agree; one that lacks something is found out.
+//! Controls for the model test: two plain directories agree, and a file system with different
+//! behaviour is detected.
 
-#![allow(clippy::unwrap_used)] // a panic is how a test fails
+#![allow(clippy::unwrap_used)] // tests may panic on failure
 
-use super::{Launch, Side, first_disagreement, generate, must_agree};
+use super::{Launch, Side, assert_equivalent, describe_divergence, generate};
 use crate::lab::{Lab, hand};
 use crate::rng::{Rng, seed};
 use crate::tree::{Ignore, differences};
@@ -10,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn fresh(roots: [&Path; 2], hand: &Path, n: &mut u32) -> [Side; 2] {
+fn start_fresh_sides(roots: [&Path; 2], hand: &Path, n: &mut u32) -> [Side; 2] {
     *n += 1;
     let launch: Launch<'_> = &|program: &Path| Command::new(program);
     roots.map(|root| {
@@ -21,7 +22,7 @@ fn fresh(roots: [&Path; 2], hand: &Path, n: &mut u32) -> [Side; 2] {
     })
 }
 
-fn readable_hand(lab: &Lab) -> PathBuf {
+fn world_readable_helper(lab: &Lab) -> PathBuf {
     let copy = lab.dir.join("hand");
     fs::copy(hand(), &copy).unwrap();
     copy
@@ -31,37 +32,39 @@ fn readable_hand(lab: &Lab) -> PathBuf {
 fn two_plain_directories_agree() {
     testbed::require_root();
     let lab = Lab::new("model-plain");
-    let hand = readable_hand(&lab);
+    let hand = world_readable_helper(&lab);
     let roots = [lab.dir.join("one"), lab.dir.join("two")];
     roots.iter().for_each(|root| fs::create_dir(root).unwrap());
     let ops = generate(&mut Rng::new(seed("model")), 3000);
     let mut n = 0;
-    must_agree(&ops, || fresh([&roots[0], &roots[1]], &hand, &mut n));
+    assert_equivalent(&ops, || {
+        start_fresh_sides([&roots[0], &roots[1]], &hand, &mut n)
+    });
     let ignore = Ignore {
         mtime: true,
         ..Ignore::default()
     };
     assert_eq!(differences(&roots[0], &roots[1], &ignore), [""; 0]);
     let names = fs::read_dir(roots[0].join("run1")).unwrap().count();
-    assert!(names > 1, "the operations left nothing behind");
+    assert!(names > 1, "the operations created no files");
 }
 
 #[test]
-fn a_file_system_that_lacks_something_is_found() {
+fn different_file_system_is_detected() {
     testbed::require_root();
     let lab = Lab::new("model-control");
-    let hand = readable_hand(&lab);
+    let hand = world_readable_helper(&lab);
     let plain = lab.dir.join("plain");
     fs::create_dir(&plain).unwrap();
-    // Memory file systems know no FALLOC_FL_COLLAPSE_RANGE and link counts differ in nothing else.
+    // tmpfs lacks some operations that ext4 supports, so the two must disagree.
     let memory = PathBuf::from(format!("/dev/shm/understudy-{}", std::process::id()));
     fs::create_dir_all(&memory).unwrap();
     let ops = generate(&mut Rng::new(1), 3000);
     let mut n = 0;
-    let found = first_disagreement(&ops, || fresh([&plain, &memory], &hand, &mut n));
+    let found = describe_divergence(&ops, || start_fresh_sides([&plain, &memory], &hand, &mut n));
     fs::remove_dir_all(&memory).unwrap();
     eprintln!(
-        "found, as it must be: {}",
-        found.expect("tmpfs and ext4 differ")
+        "expected disagreement found: {}",
+        found.expect("tmpfs and ext4 must differ")
     );
 }

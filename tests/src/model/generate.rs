@@ -1,16 +1,17 @@
-//! Invents operations that meet each other: few names, few open files, few users.
+//! Generates random operations. It uses few names, open files and users, so that the operations
+//! interact.
 
 use super::op::{NodeKind, Op, Time};
 use super::side::USERS;
 use crate::rng::Rng;
 use rustix::fs::{FallocateFlags, OFlags, RenameFlags, XattrFlags};
 
-/// Bytes files mostly stay below.
-const SIZE: u64 = 200_000;
-/// Open files of each process.
-const OPEN: u64 = 5;
+/// The size in bytes that most files stay below.
+const TYPICAL_MAX_SIZE: u64 = 200_000;
+/// The number of descriptor slots of each process.
+const DESCRIPTOR_SLOTS: u64 = 5;
 
-/// `count` operations, each with the number of the user that does it.
+/// Returns a fixed setup followed by `count` random operations, each with the index of its user.
 pub fn generate(rng: &mut Rng, count: usize) -> Vec<(usize, Op)> {
     let mut ops = vec![
         (0, Op::Umask { mode: 0o022 }),
@@ -53,18 +54,18 @@ pub fn generate(rng: &mut Rng, count: usize) -> Vec<(usize, Op)> {
         ),
     ];
     ops.extend((0..count).map(|_| {
-        // Half of it by root, so that not everything is refused.
+        // Run at least half as root, so that not everything is denied.
         let user = if rng.one_in(2) {
             0
         } else {
             rng.below(USERS.len() as u64) as usize
         };
-        (user, operation(rng))
+        (user, random_op(rng))
     }));
     ops
 }
 
-fn path(rng: &mut Rng) -> String {
+fn random_path(rng: &mut Rng) -> String {
     let name = rng.pick(&["a", "b", "c", "e"]);
     match rng.below(10) {
         0..=2 => name.to_owned(),
@@ -78,24 +79,24 @@ fn path(rng: &mut Rng) -> String {
     }
 }
 
-fn operation(rng: &mut Rng) -> Op {
+fn random_op(rng: &mut Rng) -> Op {
     match rng.below(100) {
-        0..=11 => open(rng),
-        12..=14 => tmpfile(rng),
+        0..=11 => random_open(rng),
+        12..=14 => random_tmpfile(rng),
         15..=18 => Op::LinkOpen {
-            slot: rng.below(OPEN) as u8,
-            to: path(rng),
+            slot: rng.below(DESCRIPTOR_SLOTS) as u8,
+            to: random_path(rng),
             through_proc: rng.one_in(2),
         },
-        19..=49 => on_open(rng),
-        50..=74 => on_names(rng),
-        75..=89 => on_attributes(rng),
-        _ => look(rng),
+        19..=49 => random_descriptor_op(rng),
+        50..=74 => random_namespace_op(rng),
+        75..=89 => random_attribute_op(rng),
+        _ => random_query(rng),
     }
 }
 
-fn open(rng: &mut Rng) -> Op {
-    let slot = rng.below(OPEN) as u8;
+fn random_open(rng: &mut Rng) -> Op {
+    let slot = rng.below(DESCRIPTOR_SLOTS) as u8;
     if rng.one_in(5) {
         return Op::Close { slot };
     }
@@ -116,18 +117,18 @@ fn open(rng: &mut Rng) -> Op {
         }
     }
     if !flags.contains(OFlags::CREATE) {
-        // Without O_CREAT its meaning is left open.
+        // Its meaning is undefined without `O_CREAT`.
         flags -= OFlags::EXCL;
     }
     Op::Open {
         slot,
-        path: path(rng),
+        path: random_path(rng),
         flags: flags.bits(),
-        mode: mode(rng),
+        mode: random_mode(rng),
     }
 }
 
-fn tmpfile(rng: &mut Rng) -> Op {
+fn random_tmpfile(rng: &mut Rng) -> Op {
     let extra = rng.pick(&[
         OFlags::empty(),
         OFlags::empty(),
@@ -135,25 +136,25 @@ fn tmpfile(rng: &mut Rng) -> Op {
         OFlags::EXCL,
     ]);
     Op::Open {
-        slot: rng.below(OPEN) as u8,
+        slot: rng.below(DESCRIPTOR_SLOTS) as u8,
         path: rng.pick(&[".", "d", "g", "g/a"]).into(),
         flags: (OFlags::TMPFILE | OFlags::RDWR | extra).bits(),
-        mode: mode(rng),
+        mode: random_mode(rng),
     }
 }
 
-fn mode(rng: &mut Rng) -> u32 {
+fn random_mode(rng: &mut Rng) -> u32 {
     rng.pick(&[
         0o644, 0o600, 0o666, 0o755, 0o777, 0o4755, 0o2755, 0o2745, 0o400, 0,
     ])
 }
 
-fn on_open(rng: &mut Rng) -> Op {
-    let slot = rng.below(OPEN) as u8;
+fn random_descriptor_op(rng: &mut Rng) -> Op {
+    let slot = rng.below(DESCRIPTOR_SLOTS) as u8;
     let offset = if rng.one_in(2) {
-        rng.below(SIZE / 4096) * 4096
+        rng.below(TYPICAL_MAX_SIZE / 4096) * 4096
     } else {
-        rng.below(SIZE)
+        rng.below(TYPICAL_MAX_SIZE)
     };
     let length = if rng.one_in(2) {
         4096 * (1 + rng.below(8))
@@ -182,18 +183,18 @@ fn on_open(rng: &mut Rng) -> Op {
         },
         11 => Op::Resize {
             slot,
-            size: rng.below(SIZE),
+            size: rng.below(TYPICAL_MAX_SIZE),
         },
-        12 => allocate(rng, slot, offset, length as u64),
+        12 => random_allocate(rng, slot, offset, length as u64),
         13 => Op::Sync {
             slot,
             data_only: rng.one_in(2),
         },
         14 => Op::CopyRange {
             from: slot,
-            to: rng.below(OPEN) as u8,
+            to: rng.below(DESCRIPTOR_SLOTS) as u8,
             from_offset: offset,
-            to_offset: rng.below(SIZE),
+            to_offset: rng.below(TYPICAL_MAX_SIZE),
             length,
         },
         15 => Op::Flock {
@@ -214,7 +215,7 @@ fn on_open(rng: &mut Rng) -> Op {
     }
 }
 
-fn allocate(rng: &mut Rng, slot: u8, offset: u64, length: u64) -> Op {
+fn random_allocate(rng: &mut Rng, slot: u8, offset: u64, length: u64) -> Op {
     let keep = FallocateFlags::KEEP_SIZE;
     let mode = rng.pick(&[
         FallocateFlags::empty(),
@@ -223,7 +224,8 @@ fn allocate(rng: &mut Rng, slot: u8, offset: u64, length: u64) -> Op {
         FallocateFlags::PUNCH_HOLE | keep,
         FallocateFlags::ZERO_RANGE,
         FallocateFlags::ZERO_RANGE | keep,
-        // COLLAPSE_RANGE and INSERT_RANGE do not get through the kernel's FUSE: scenario `model` has the error.
+        // FUSE does not pass COLLAPSE_RANGE and INSERT_RANGE through. The scenario `model` checks
+        // their error.
     ]);
     Op::Allocate {
         slot,
@@ -233,8 +235,8 @@ fn allocate(rng: &mut Rng, slot: u8, offset: u64, length: u64) -> Op {
     }
 }
 
-fn on_names(rng: &mut Rng) -> Op {
-    let (one, two) = (path(rng), path(rng));
+fn random_namespace_op(rng: &mut Rng) -> Op {
+    let (one, two) = (random_path(rng), random_path(rng));
     match rng.below(16) {
         0..=3 => {
             let flags = rng.pick(&[
@@ -257,12 +259,12 @@ fn on_names(rng: &mut Rng) -> Op {
         },
         10 | 11 => Op::Mkdir {
             path: one,
-            mode: mode(rng),
+            mode: random_mode(rng),
         },
         12 => Op::Rmdir { path: one },
         13 => Op::Truncate {
             path: one,
-            size: rng.below(SIZE),
+            size: rng.below(TYPICAL_MAX_SIZE),
         },
         14 => Op::Map {
             path: one,
@@ -280,18 +282,18 @@ fn on_names(rng: &mut Rng) -> Op {
             Op::Mknod {
                 path: one,
                 kind,
-                mode: mode(rng) & 0o777,
+                mode: random_mode(rng) & 0o777,
             }
         }
     }
 }
 
-fn on_attributes(rng: &mut Rng) -> Op {
-    let path = path(rng);
+fn random_attribute_op(rng: &mut Rng) -> Op {
+    let path = random_path(rng);
     match rng.below(12) {
         0..=2 => Op::Chmod {
             path,
-            mode: mode(rng),
+            mode: random_mode(rng),
         },
         3 | 4 => {
             let id = |rng: &mut Rng| rng.pick(&[None, Some(0), Some(1001), Some(1002), Some(2000)]);
@@ -319,7 +321,7 @@ fn on_attributes(rng: &mut Rng) -> Op {
             let value = vec![rng.below(256) as u8; rng.pick(&[0, 1, 30, 300])];
             Op::SetXattr {
                 path,
-                name: xattr(rng),
+                name: random_xattr_name(rng),
                 value,
                 flags: flags.bits(),
             }
@@ -329,13 +331,13 @@ fn on_attributes(rng: &mut Rng) -> Op {
             Op::SetXattr {
                 path,
                 name: name.into(),
-                value: acl(rng),
+                value: random_acl(rng),
                 flags: 0,
             }
         }
         10 => Op::RemoveXattr {
             path,
-            name: xattr(rng),
+            name: random_xattr_name(rng),
         },
         _ => Op::Umask {
             mode: rng.pick(&[0o022, 0o077, 0, 0o027]),
@@ -343,7 +345,7 @@ fn on_attributes(rng: &mut Rng) -> Op {
     }
 }
 
-fn xattr(rng: &mut Rng) -> String {
+fn random_xattr_name(rng: &mut Rng) -> String {
     rng.pick(&[
         "user.one",
         "user.two",
@@ -354,8 +356,8 @@ fn xattr(rng: &mut Rng) -> String {
     .to_owned()
 }
 
-/// An access control list as the kernel takes it: version 2, then (tag, permissions, id).
-fn acl(rng: &mut Rng) -> Vec<u8> {
+/// Returns a random ACL in the kernel's format: version 2, then (tag, permissions, ID) entries.
+fn random_acl(rng: &mut Rng) -> Vec<u8> {
     let mut permissions = || rng.below(8) as u16;
     let none = u32::MAX;
     let (user, group) = ((2, permissions(), 1001), (8, permissions(), 2000));
@@ -366,7 +368,7 @@ fn acl(rng: &mut Rng) -> Vec<u8> {
         (32, permissions(), none),
     ];
     let entries = match permissions() {
-        // Without the mask: refused.
+        // Without a mask entry, the ACL is invalid.
         0 => vec![base[0], user, base[1], base[3]],
         1 => vec![base[0], base[1], base[3]],
         2 => vec![],
@@ -382,8 +384,8 @@ fn acl(rng: &mut Rng) -> Vec<u8> {
     bytes
 }
 
-fn look(rng: &mut Rng) -> Op {
-    let path = path(rng);
+fn random_query(rng: &mut Rng) -> Op {
+    let path = random_path(rng);
     match rng.below(8) {
         0 | 1 => Op::Stat { path },
         2 => Op::List {
@@ -391,7 +393,7 @@ fn look(rng: &mut Rng) -> Op {
         },
         3 => Op::GetXattr {
             path,
-            name: xattr(rng),
+            name: random_xattr_name(rng),
         },
         4 => Op::ListXattr { path },
         5 => Op::ReadLink { path },

@@ -1,11 +1,11 @@
-//! What can be done to a directory.
+//! The operations of the model test.
 
 use serde::{Deserialize, Serialize};
 
-/// One operation. Paths are relative; `slot` names an open file of the acting process.
+/// One operation. Paths are relative, and `slot` identifies an open file of the executing process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Op {
-    /// Makes a directory the current one (harness only).
+    /// Changes the working directory (used only by the harness).
     Enter {
         dir: String,
     },
@@ -27,7 +27,7 @@ pub enum Op {
         length: usize,
         byte: u8,
     },
-    /// At the file's position, or its end with O_APPEND.
+    /// Writes at the file offset, or at the end with `O_APPEND`.
     Append {
         slot: u8,
         length: usize,
@@ -64,7 +64,7 @@ pub enum Op {
         to_offset: u64,
         length: usize,
     },
-    /// Stores through a shared mapping, then msync (by xfs_io: a process of its own).
+    /// Writes through a shared mapping and calls `msync`, in a separate `xfs_io` process.
     Map {
         path: String,
         offset: u64,
@@ -167,14 +167,14 @@ pub enum Op {
         mode: u32,
     },
     StatFs,
-    /// FS_IOC_SETFLAGS: no-dump on or off.
+    /// Sets or clears the no-dump flag with `FS_IOC_SETFLAGS`.
     Flags {
         slot: u8,
         nodump: bool,
     },
 }
 
-/// What `mknod` makes.
+/// The file type that `mknod` creates.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum NodeKind {
     Fifo,
@@ -183,25 +183,26 @@ pub enum NodeKind {
     File,
 }
 
-/// A time for utimensat.
+/// A time argument of `utimensat`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Time {
-    /// Seconds (few, so that they are told from the clock's) and nanoseconds.
+    /// Seconds and nanoseconds. The value is small, to distinguish it from the current time.
     At(i64, i64),
     Now,
     Omit,
 }
 
-/// The outcome: what was returned, or the errno.
+/// The outcome of an operation: its return value or errno.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
     pub result: Result<String, i32>,
-    /// How the path looks afterwards.
-    pub look: String,
+    /// The attributes of the path after the operation.
+    #[serde(rename = "look")]
+    pub stat_after: String,
 }
 
 impl Op {
-    /// The path the operation is about.
+    /// Returns the path that the operation modifies or opens, if any.
     pub fn path(&self) -> Option<&str> {
         match self {
             Op::Open { path, .. }

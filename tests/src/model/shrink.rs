@@ -1,29 +1,29 @@
-//! Makes a failing sequence short by leaving out what it fails without.
+//! Shrinks a failing sequence by removing the operations that the failure does not need.
 
-/// Attempts in all; each runs a sequence on fresh directories.
-const ATTEMPTS: usize = 150;
+/// The maximum number of attempts. Each runs a sequence on new directories.
+const MAX_ATTEMPTS: usize = 150;
 
-/// A short part of `ops` that still fails. The last operation always stays.
+/// Returns a short subsequence of `ops` that still fails. The last operation is always kept.
 pub fn shrink<T: Clone>(ops: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut ops = ops.to_vec();
-    let mut attempts = ATTEMPTS;
+    let mut attempts = MAX_ATTEMPTS;
     let mut chunk = ops.len() / 2;
     while chunk > 0 {
-        let mut at = 0;
-        while at + chunk < ops.len() {
+        let mut start = 0;
+        while start + chunk < ops.len() {
             if attempts == 0 {
                 return ops;
             }
             attempts -= 1;
-            let shorter: Vec<_> = ops[..at]
+            let shorter: Vec<_> = ops[..start]
                 .iter()
-                .chain(&ops[at + chunk..])
+                .chain(&ops[start + chunk..])
                 .cloned()
                 .collect();
             if fails(&shorter) {
                 ops = shorter;
             } else {
-                at += chunk;
+                start += chunk;
             }
         }
         chunk /= 2;
@@ -32,7 +32,7 @@ pub fn shrink<T: Clone>(ops: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T
 }
 
 #[test]
-fn what_is_not_needed_is_left_out() {
+fn shrinking_removes_irrelevant_operations() {
     let ops: Vec<u32> = (0..100).collect();
     let short = shrink(&ops, |ops| {
         ops.contains(&17) && ops.contains(&60) && ops.last() == Some(&99)

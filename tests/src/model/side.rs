@@ -1,20 +1,20 @@
-//! One directory and the processes of several users that act on it.
+//! One directory under test, with one process per user that operates on it.
 
 use super::op::{Op, Reply};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-/// Who acts.
+/// The credentials of a test user.
 #[derive(Clone, Copy, Debug)]
 pub struct User {
     pub uid: u32,
     pub gid: u32,
-    /// Supplementary groups, as `setpriv` takes them.
+    /// The supplementary groups, in the format of `setpriv`.
     pub groups: &'static str,
 }
 
-/// Root, a member of group 2000, and a stranger.
+/// Root, a member of group 2000, and an unrelated user.
 pub const USERS: [User; 3] = [
     User {
         uid: 0,
@@ -33,7 +33,7 @@ pub const USERS: [User; 3] = [
     },
 ];
 
-/// Makes the command that runs a program where the directory can be seen.
+/// Builds the command that runs a program on the host where the directory is visible.
 pub type Launch<'a> = &'a dyn Fn(&Path) -> Command;
 
 /// A directory under test.
@@ -48,11 +48,12 @@ struct Actor {
 }
 
 impl Side {
-    /// Starts a process of each user in `dir`, which exists. `hand` must be readable by all users.
-    pub fn start(launch: Launch<'_>, hand: &Path, dir: &Path) -> Side {
+    /// Starts one process per user in the existing directory `dir`. All users must be able to
+    /// execute `helper`.
+    pub fn start(launch: Launch<'_>, helper: &Path, dir: &Path) -> Side {
         let dir = dir
             .to_str()
-            .expect("the harness makes plain names")
+            .expect("the harness uses UTF-8 paths")
             .to_owned();
         let start = |user: &User| {
             let mut command = launch(Path::new("setpriv"));
@@ -64,13 +65,13 @@ impl Side {
             ]);
             command
                 .args(["--groups", user.groups, "--"])
-                .arg(hand)
+                .arg(helper)
                 .arg("act");
             let mut child = command
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()
-                .expect("start an actor by setpriv");
+                .expect("start an actor with setpriv");
             let ops = child.stdin.take();
             let replies = BufReader::new(child.stdout.take().expect("stdout is piped"));
             let mut actor = Actor {
@@ -91,7 +92,7 @@ impl Side {
         }
     }
 
-    /// Lets one user do one thing.
+    /// Executes one operation as the given user.
     pub fn run(&mut self, user: usize, op: &Op) -> Reply {
         self.actors[user].run(op)
     }
@@ -99,20 +100,20 @@ impl Side {
 
 impl Actor {
     fn run(&mut self, op: &Op) -> Reply {
-        let line = serde_json::to_string(op).expect("an operation is JSON");
+        let line = serde_json::to_string(op).expect("an operation always encodes as JSON");
         let ops = self.ops.as_mut().expect("open until dropped");
-        writeln!(ops, "{line}").unwrap_or_else(|e| panic!("the actor is gone before {op:?}: {e}"));
+        writeln!(ops, "{line}").unwrap_or_else(|e| panic!("the actor exited before {op:?}: {e}"));
         let mut reply = String::new();
         self.replies
             .read_line(&mut reply)
             .expect("read the actor's reply");
-        serde_json::from_str(&reply).unwrap_or_else(|e| panic!("the actor died of {op:?}: {e}"))
+        serde_json::from_str(&reply).unwrap_or_else(|e| panic!("the actor died during {op:?}: {e}"))
     }
 }
 
 impl Drop for Actor {
     fn drop(&mut self) {
-        // The end of its input ends it.
+        // Closing its input makes it exit.
         drop(self.ops.take());
         let _ = self.child.wait();
     }

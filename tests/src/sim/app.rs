@@ -1,7 +1,8 @@
-//! The modelled application: writes while it runs, and cannot be stopped while a reply is held.
+//! The modelled application. It writes while it runs, and cannot be stopped while one of its
+//! requests is suspended.
 
 use super::host::AppState;
-use super::queue::Happening;
+use super::queue::SimEvent;
 use super::world::World;
 use cluster::controller::Input;
 use cluster::failover::Event;
@@ -14,16 +15,15 @@ impl World {
         host.app.state = AppState::Starting;
         let run = host.app.run;
         self.queue
-            .push(self.now + delay, Happening::AppStarted { node, run });
+            .push(self.now + delay, SimEvent::AppStarted { node, run });
     }
 
     pub(super) fn app_started(&mut self, node: usize, run: u32) {
         let app = &mut self.hosts[node].app;
         if app.run == run && app.state == AppState::Starting {
             app.state = AppState::Running;
-            self.tell_of_app(node, Event::AppStarted);
-            self.queue
-                .push(self.now + 5, Happening::Write { node, run });
+            self.send_app_event(node, Event::AppStarted);
+            self.queue.push(self.now + 5, SimEvent::Write { node, run });
         }
     }
 
@@ -40,43 +40,47 @@ impl World {
         host.app.run = host.next_run();
         let run = host.app.run;
         self.queue
-            .push(self.now + delay, Happening::AppStopped { node, run });
+            .push(self.now + delay, SimEvent::AppStopped { node, run });
     }
 
-    /// A process that waits for a reply cannot be ended, only an answer or the engine's death ends it.
+    /// Completes a stop. A process that waits for a FUSE reply cannot exit until it gets the reply
+    /// or the engine dies.
     pub(super) fn app_stopped(&mut self, node: usize, run: u32) {
         let host = &mut self.hosts[node];
         if host.app.run != run {
             return;
         }
         if host.app.state == AppState::Stopping {
-            let blocked = host.engine.as_ref().is_some_and(|engine| engine.blocks());
+            let blocked = host
+                .engine
+                .as_ref()
+                .is_some_and(|engine| engine.has_blocked_requests());
             if blocked || host.app.hangs {
                 return self
                     .queue
-                    .push(self.now + 50, Happening::AppStopped { node, run });
+                    .push(self.now + 50, SimEvent::AppStopped { node, run });
             }
         }
         host.app.state = AppState::Down;
-        self.tell_of_app(node, Event::AppStopped);
+        self.send_app_event(node, Event::AppStopped);
     }
 
-    /// It ends by itself.
+    /// Makes the application exit unexpectedly.
     pub(super) fn app_fails(&mut self, node: usize) {
         let host = &mut self.hosts[node];
         if host.app.state == AppState::Running {
             host.app.state = AppState::Down;
             host.app.run = host.next_run();
-            self.tell_of_app(node, Event::AppFailed("exit 1".into()));
+            self.send_app_event(node, Event::AppFailed("exit 1".into()));
         }
     }
 
-    fn tell_of_app(&mut self, node: usize, event: Event) {
+    fn send_app_event(&mut self, node: usize, event: Event) {
         let run = self.hosts[node].app.run;
         let input = Box::new(Input::Event(event));
         self.queue.push(
             self.now + 1,
-            Happening::Told {
+            SimEvent::Report {
                 node,
                 from: super::queue::Proc::App,
                 run,

@@ -1,21 +1,23 @@
-//! The daemon of one node: beats, facts and questions around the controller that ships, and what that wants, done in this world.
+//! The simulated daemon of one node. It wraps the production controller with heartbeats, state
+//! advertisement and arbitration, and applies the controller's effects to the simulated world.
 
 use super::engine::{Engine, Primary};
-use super::host::{AppState, Data, DieAt};
-use super::log::name;
-use super::queue::{Body, Happening, Packet, Proc, THIRD};
-use super::third::MODULE;
+use super::host::{AppState, CrashPoint, Data};
+use super::log::node_name;
+use super::queue::{Body, Packet, Proc, QUORUM_HOST, SimEvent};
+use super::quorum_host::MODULE;
 use super::world::World;
 use cluster::controller::{Controller, Effect, Input, Promotion, Stored};
-use cluster::failover::{Command, Event, Facts, Machine, Phase, Step};
-use cluster::heartbeat::{Peer, PeerChange as Heard, Presence};
+use cluster::failover::{AdvertisedState, Command, Event, Machine, Phase, Step};
+use cluster::heartbeat::{PeerChange as Heard, PeerMonitor, Presence};
 use cluster::quorum::witness::{Reply, WitnessRequest};
 use cluster::quorum::{
-    Answer, AskEvent, AskSend, LeadDecision, LeadRequest, PeerQuestion, QuorumKind, lease,
+    ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, LeadDecision,
+    LeadRequest, QuorumKind, lease,
 };
 use cluster::replica::Identity;
 use cluster::replica::{
-    Candidate, Data as State, Generation, Relation, Replica, Right, Role, relation,
+    Candidate, DataState as State, Generation, LeaseHolder, Relation, Replica, Role, relation,
 };
 use cluster::{Moment, NodeId};
 use std::collections::VecDeque;
@@ -27,20 +29,21 @@ use uuid::Uuid;
 pub(super) struct Daemon {
     pub run: u32,
     epoch: u64,
-    peer: Peer,
+    peer: PeerMonitor,
     pub controller: Controller,
-    /// What it was told of the disk.
+    /// The disk state that the controller last received.
     stored: Stored,
-    ask: Option<LeadRequest>,
-    /// Whose question is being answered: over which network, of which process, about what.
-    answering: Option<(usize, Proc, u32, Generation)>,
-    quorum_asked: Moment,
-    facts: Rc<Facts>,
+    arbitration: Option<LeadRequest>,
+    /// The consent request being handled: its network, the requesting process and its run, and the
+    /// generation.
+    pending_consent: Option<(usize, Proc, u32, Generation)>,
+    quorum_queried_at: Moment,
+    advertised: Rc<AdvertisedState>,
     version: u64,
-    /// The peer has this version.
-    told: u64,
-    /// Epoch and version of what the peer told.
-    seen: (u64, u64),
+    /// The version of the advertised state that the peer has acknowledged.
+    acked_version: u64,
+    /// The epoch and version of the peer's last advertised state.
+    peer_version: (u64, u64),
     peer_epoch: u64,
     steady: bool,
     inputs: VecDeque<Input>,
@@ -48,9 +51,10 @@ pub(super) struct Daemon {
 }
 
 impl Daemon {
-    /// The peer is there, and what it says of itself is of now: what it said before it was started anew is old.
-    fn hears(&self) -> bool {
-        self.peer.presence() == Presence::Heard && self.seen.0 == self.peer_epoch
+    /// Returns true if the peer is reachable and its advertised state is from its current epoch,
+    /// not from before a restart.
+    fn has_current_peer_state(&self) -> bool {
+        self.peer.presence() == Presence::Reachable && self.peer_version.0 == self.peer_epoch
     }
 }
 
@@ -66,12 +70,13 @@ impl World {
         }
         let run = host.next_run();
         let now = host.clock.moment(self.now);
-        // Of the machine, not of its disk, which may be put back: an epoch that was used would be taken for a replay.
+        // The epoch belongs to the machine, not to its disk, which may be rolled back. A reused
+        // epoch would be treated as a replay.
         let epoch = u64::from(run);
         let boot = Uuid::from_u128(u128::from(host.boot) << 1 | node as u128);
         let mut policy = self.config.policy;
         policy.failover = host.disk.failover;
-        let peer = Peer::new(
+        let peer = PeerMonitor::new(
             Self::node_id(1 - node),
             self.net.networks as u8,
             policy.profile,
@@ -82,11 +87,11 @@ impl World {
         let machine = Machine::with_rows(
             self.rows.clone(),
             Self::node_id(node),
-            name(1 - node),
+            node_name(1 - node),
             policy,
             now,
         );
-        let facts = Rc::new(machine.facts());
+        let advertised = Rc::new(machine.advertised_state());
         let daemon = Daemon {
             run,
             epoch,
@@ -98,13 +103,13 @@ impl World {
                 epoch,
             ),
             stored: Stored::default(),
-            ask: None,
-            answering: None,
-            quorum_asked: now,
-            facts,
+            arbitration: None,
+            pending_consent: None,
+            quorum_queried_at: now,
+            advertised,
             version: 1,
-            told: 0,
-            seen: (0, 0),
+            acked_version: 0,
+            peer_version: (0, 0),
             peer_epoch: 0,
             steady: false,
             inputs: VecDeque::new(),
@@ -112,27 +117,27 @@ impl World {
         };
         host.daemon = Some(daemon);
         self.queue
-            .push(self.now + 1, Happening::DaemonTick { node, run });
+            .push(self.now + 1, SimEvent::DaemonTick { node, run });
         self.log
-            .story(self.now, name(node), || "the daemon starts".into());
-        self.take_in_disk(node);
-        self.find_engine(node);
+            .info(self.now, node_name(node), || "the daemon starts".into());
+        self.sync_disk_state(node);
+        self.adopt_engine(node);
         let daemon = self.hosts[node].daemon.as_ref();
         let stopped =
             daemon.is_some_and(|daemon| daemon.controller.machine().phase() == Phase::Stopped);
-        if stopped && self.hosts[node].disk.wanted {
+        if stopped && self.hosts[node].disk.started {
             self.drive(node, Input::Event(Event::Command(Command::Start)));
         }
     }
 
-    /// The engine and the application went on without a daemon.
-    fn find_engine(&mut self, node: usize) {
+    /// Adopts an engine and application that kept running without a daemon.
+    fn adopt_engine(&mut self, node: usize) {
         let host = &mut self.hosts[node];
-        // One that has come to its end, or was fenced by the daemon before, is ended.
-        let goes_on = |engine: &&Engine| {
-            engine.follows() || engine.leads() && engine.accepts && !engine.errors
+        // An engine that has finished, or that the previous daemon fenced, is terminated.
+        let is_active = |engine: &&Engine| {
+            engine.is_secondary() || engine.is_primary() && engine.accepts && !engine.fails_requests
         };
-        let Some(engine) = host.engine.as_ref().filter(goes_on) else {
+        let Some(engine) = host.engine.as_ref().filter(is_active) else {
             self.drop_engine(node);
             let host = &mut self.hosts[node];
             host.app.state = AppState::Down;
@@ -140,7 +145,7 @@ impl World {
             return;
         };
         let (report, application) = (engine.report(), host.app.state == AppState::Running);
-        self.drive(node, Input::Found(report, application));
+        self.drive(node, Input::FoundRunning(report, application));
     }
 
     pub(super) fn daemon_tick(&mut self, node: usize, run: u32) {
@@ -150,31 +155,31 @@ impl World {
             return;
         };
         let now = host.clock.moment(self.now);
-        let next = host.clock.world(profile.pulse);
+        let next = host.clock.to_sim_time(profile.heartbeat_interval);
         let (changes, _) = daemon.peer.tick(now);
-        let steady = daemon.peer.steady(now);
-        let turned = std::mem::replace(&mut daemon.steady, steady) != steady;
-        let (unheard, version, epoch, facts) = (
-            daemon.told < daemon.version,
+        let steady = daemon.peer.is_stable(now);
+        let changed = std::mem::replace(&mut daemon.steady, steady) != steady;
+        let (needs_advertising, version, epoch, facts) = (
+            daemon.acked_version < daemon.version,
             daemon.version,
             daemon.epoch,
-            daemon.facts.clone(),
+            daemon.advertised.clone(),
         );
         for network in 0..self.net.networks {
-            let beat = self.hosts[node].daemon.as_mut().and_then(|daemon| {
+            let heartbeat = self.hosts[node].daemon.as_mut().and_then(|daemon| {
                 daemon
                     .peer
-                    .beat(Self::node_id(node), network as u8, version)
+                    .next_heartbeat(Self::node_id(node), network as u8, version)
             });
-            if let Some(beat) = beat {
-                self.send(node, 1 - node, network, Body::Beat(beat));
+            if let Some(heartbeat) = heartbeat {
+                self.send(node, 1 - node, network, Body::Heartbeat(heartbeat));
             }
-            if unheard {
+            if needs_advertising {
                 self.send(
                     node,
                     1 - node,
                     network,
-                    Body::Facts {
+                    Body::Advertisement {
                         epoch,
                         version,
                         facts: facts.clone(),
@@ -183,40 +188,43 @@ impl World {
             }
         }
         self.queue
-            .push(self.now + next, Happening::DaemonTick { node, run });
-        self.peer_changes(node, changes);
-        if turned {
+            .push(self.now + next, SimEvent::DaemonTick { node, run });
+        self.apply_peer_changes(node, changes);
+        if changed {
             self.drive(node, Input::Event(Event::Steady(steady)));
         }
-        let armed = |daemon: &Daemon| daemon.controller.agreeing().armed() == Some(true);
+        let armed = |daemon: &Daemon| daemon.controller.lease().is_armed() == Some(true);
         let due = |daemon: &&Daemon| {
-            armed(daemon) && now.saturating_sub(daemon.quorum_asked) >= profile.witness_pulse
+            armed(daemon)
+                && now.saturating_sub(daemon.quorum_queried_at) >= profile.witness_poll_interval
         };
         if self.hosts[node].daemon.as_ref().filter(due).is_some() {
-            self.ask_quorum(node);
+            self.query_quorum(node);
         }
-        let lives = self.hosts[node]
+        let is_peer_alive = self.hosts[node]
             .daemon
             .as_ref()
-            .is_some_and(|daemon| daemon.peer.presence() == Presence::Heard);
-        self.step_ask(
+            .is_some_and(|daemon| daemon.peer.presence() == Presence::Reachable);
+        self.step_arbitration(
             node,
-            if lives {
-                AskEvent::Lives
+            if is_peer_alive {
+                ArbitrationEvent::PeerHeartbeat
             } else {
-                AskEvent::Tick
+                ArbitrationEvent::Tick
             },
         );
         self.drive(node, Input::Tick);
     }
 
-    fn peer_changes(&mut self, node: usize, changes: Vec<Heard>) {
+    fn apply_peer_changes(&mut self, node: usize, changes: Vec<Heard>) {
         for change in changes {
             let Some(daemon) = &mut self.hosts[node].daemon else {
                 return;
             };
             match change {
-                Heard::Presence(presence) if presence != Presence::Heard || daemon.hears() => {
+                Heard::Presence(presence)
+                    if presence != Presence::Reachable || daemon.has_current_peer_state() =>
+                {
                     self.drive(node, Input::Event(Event::Presence(presence)))
                 }
                 _ => {}
@@ -224,76 +232,87 @@ impl World {
         }
     }
 
-    fn hear_facts(&mut self, node: usize) {
+    fn update_presence(&mut self, node: usize) {
         let Some(daemon) = &self.hosts[node].daemon else {
             return;
         };
-        if daemon.hears() && daemon.controller.machine().presence() != Presence::Heard {
-            self.drive(node, Input::Event(Event::Presence(Presence::Heard)));
+        if daemon.has_current_peer_state()
+            && daemon.controller.machine().presence() != Presence::Reachable
+        {
+            self.drive(node, Input::Event(Event::Presence(Presence::Reachable)));
         }
     }
 
-    pub(super) fn daemon_hears(&mut self, node: usize, packet: Packet) {
+    pub(super) fn daemon_receive(&mut self, node: usize, packet: Packet) {
         let moment = self.hosts[node].clock.moment(self.now);
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
         };
         match packet.body {
-            Body::Beat(beat) => {
-                let changes = daemon.peer.receive(&beat, moment);
-                if beat.epoch > daemon.peer_epoch {
-                    // A new daemon knows nothing of this one. `Change::Restarted` comes only if its forerunner was heard.
-                    (daemon.peer_epoch, daemon.told) = (beat.epoch, 0);
+            Body::Heartbeat(heartbeat) => {
+                let changes = daemon.peer.receive(&heartbeat, moment);
+                if heartbeat.epoch > daemon.peer_epoch {
+                    // A new daemon has not received this node's state. `PeerChange::Restarted` is
+                    // not enough, because it occurs only if the previous daemon was reachable.
+                    (daemon.peer_epoch, daemon.acked_version) = (heartbeat.epoch, 0);
                 }
-                self.peer_changes(node, changes);
-                self.hear_facts(node);
+                self.apply_peer_changes(node, changes);
+                self.update_presence(node);
             }
-            Body::Facts {
+            Body::Advertisement {
                 epoch,
                 version,
                 facts,
             } => {
-                if (epoch, version) > daemon.seen {
-                    daemon.seen = (epoch, version);
+                if (epoch, version) > daemon.peer_version {
+                    daemon.peer_version = (epoch, version);
                     self.drive(node, Input::Event(Event::Peer((*facts).clone())));
                 }
                 let Some(daemon) = &mut self.hosts[node].daemon else {
                     return;
                 };
                 let by = daemon.epoch;
-                self.hear_facts(node);
+                self.update_presence(node);
                 self.send(
                     node,
                     1 - node,
                     packet.network,
-                    Body::FactsHeard { epoch, version, by },
+                    Body::AdvertisementAck { epoch, version, by },
                 );
             }
-            Body::FactsHeard { epoch, version, by }
+            Body::AdvertisementAck { epoch, version, by }
                 if epoch == daemon.epoch && by == daemon.peer_epoch =>
             {
-                daemon.told = daemon.told.max(version);
+                daemon.acked_version = daemon.acked_version.max(version);
             }
-            Body::Question {
-                asker,
+            Body::ConsentRequest {
+                requester,
                 run,
-                question,
+                request: consent_request,
             } => {
-                daemon.answering = Some((packet.network, asker, run, question.next));
-                self.drive(node, Input::Question((*question).clone()));
-                self.with_daemon(node, |daemon| daemon.answering = None);
+                daemon.pending_consent =
+                    Some((packet.network, requester, run, consent_request.next));
+                self.drive(node, Input::PeerRequest((*consent_request).clone()));
+                self.with_daemon(node, |daemon| daemon.pending_consent = None);
             }
-            Body::Word { session, word } => self.drive(node, Input::Word(session, word)),
-            Body::Answer {
-                run, next, answer, ..
-            } if run == daemon.run => self.step_ask(node, AskEvent::Peer(next, answer)),
-            Body::Witness { run, reply, .. } if run == daemon.run => {
-                self.step_ask(node, AskEvent::Witness((*reply).clone()));
-                self.quorum_says(node, lease::LeaseEvent::Witness((*reply).clone()));
+            Body::Lease { session, message } => {
+                self.drive(node, Input::LeaseMessage(session, message))
+            }
+            Body::ConsentResponse {
+                run,
+                next,
+                response,
+                ..
+            } if run == daemon.run => {
+                self.step_arbitration(node, ArbitrationEvent::Peer(next, response))
+            }
+            Body::WitnessReply { run, reply, .. } if run == daemon.run => {
+                self.step_arbitration(node, ArbitrationEvent::Witness((*reply).clone()));
+                self.on_quorum_response(node, lease::LeaseEvent::Witness((*reply).clone()));
             }
             Body::Pong { run, .. } if run == daemon.run => {
-                self.step_ask(node, AskEvent::Pong);
-                self.quorum_says(node, lease::LeaseEvent::Pong);
+                self.step_arbitration(node, ArbitrationEvent::Pong);
+                self.on_quorum_response(node, lease::LeaseEvent::Pong);
             }
             _ => {}
         }
@@ -317,81 +336,92 @@ impl World {
             loaded.state = loaded.state_in(&boot);
         }
         change(&mut identity);
-        let die = host.die.take();
-        if die != Some(DieAt::Before) {
+        let die = host.crash_point.take();
+        if die != Some(CrashPoint::Before) {
             host.disk.identity = identity;
             host.summarize(self.config.durable);
         }
         let replica = &host.disk.replica;
         if replica.current != current && replica.role == Role::Primary {
-            self.begins(node);
+            self.on_generation_started(node);
         }
         if let Some(die) = die {
-            self.log.story(self.now, name(node), || {
-                format!("loses its power {die:?} it could record")
+            self.log.info(self.now, node_name(node), || {
+                format!("loses power {die:?} recording")
             });
             self.power_off(node, true, false);
             return false;
         }
-        self.log.detail(self.now, name(node), || {
+        self.log.detail(self.now, node_name(node), || {
             format!("records {}", describe(&self.hosts[node].disk.replica))
         });
         true
     }
 
-    pub(super) fn step_ask(&mut self, node: usize, event: AskEvent) {
+    pub(super) fn step_arbitration(&mut self, node: usize, event: ArbitrationEvent) {
         let host = &mut self.hosts[node];
         let now = host.clock.moment(self.now);
         let Some(daemon) = &mut host.daemon else {
             return;
         };
-        let Some(ask) = &mut daemon.ask else { return };
-        let (send, verdict) = ask.step(now, event);
-        let (next, run) = (ask.next(), daemon.run);
-        match verdict {
+        let Some(request) = &mut daemon.arbitration else {
+            return;
+        };
+        let (send, decision) = request.step(now, event);
+        let (next, run) = (request.generation(), daemon.run);
+        match decision {
             Some(LeadDecision::Granted { by, superseded }) => {
-                daemon.ask = None;
-                self.log.detail(self.now, name(node), || {
-                    format!("is granted {} by {by:?}", short(next))
+                daemon.arbitration = None;
+                self.log.detail(self.now, node_name(node), || {
+                    format!("is granted {} by {by:?}", abbreviate(next))
                 });
                 self.drive(node, Input::Granted(superseded));
             }
             Some(LeadDecision::Refused { reason }) => {
-                daemon.ask = None;
+                daemon.arbitration = None;
                 self.drive(node, Input::Event(Event::Refused(reason.into())));
             }
-            None => self.send_ask(node, Proc::Daemon, run, send),
+            None => self.send_arbitration(node, Proc::Daemon, run, send),
         }
     }
 
-    pub(super) fn send_ask(&mut self, node: usize, asker: Proc, run: u32, send: Vec<AskSend>) {
+    pub(super) fn send_arbitration(
+        &mut self,
+        node: usize,
+        requester: Proc,
+        run: u32,
+        send: Vec<ArbitrationMessage>,
+    ) {
         for send in send {
             match send {
-                AskSend::Peer(question) => self.send_on_all(
+                ArbitrationMessage::Peer(consent_request) => self.send_on_all(
                     node,
-                    &Body::Question {
-                        asker,
+                    &Body::ConsentRequest {
+                        requester,
                         run,
-                        question: Rc::new(question),
+                        request: Rc::new(consent_request),
                     },
                 ),
-                AskSend::Witness(request) => self.send(
+                ArbitrationMessage::Witness(request) => self.send(
                     node,
-                    THIRD,
+                    QUORUM_HOST,
                     0,
-                    Body::AskWitness {
-                        asker,
+                    Body::WitnessRequest {
+                        requester,
                         run,
                         request: Rc::new(request),
                     },
                 ),
-                AskSend::Ping => self.send(node, THIRD, 0, Body::Ping { asker, run }),
-                AskSend::Fence(query) => self.poll_fence(node, asker, query),
+                ArbitrationMessage::Ping => {
+                    self.send(node, QUORUM_HOST, 0, Body::Ping { requester, run })
+                }
+                ArbitrationMessage::Fence(query) => self.poll_fence(node, requester, query),
             }
         }
     }
 
-    /// Tells the controller, does what it says, and tells it what came of that, until nothing is left.
+    /// Passes `input` to the controller, applies its effects, and feeds back the resulting inputs
+    /// until none remain.
     pub(super) fn drive(&mut self, node: usize, input: Input) {
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
@@ -400,7 +430,7 @@ impl World {
         if std::mem::replace(&mut daemon.busy, true) {
             return;
         }
-        let mut turned = false;
+        let mut changed = false;
         loop {
             let host = &mut self.hosts[node];
             let now = host.clock.moment(self.now);
@@ -410,9 +440,9 @@ impl World {
             let Some(input) = daemon.inputs.pop_front() else {
                 break;
             };
-            let passes = matches!(input, Input::Tick);
+            let is_tick = matches!(input, Input::Tick);
             let effects = daemon.controller.handle(now, input);
-            turned |= !passes || !effects.is_empty();
+            changed |= !is_tick || !effects.is_empty();
             effects
                 .into_iter()
                 .for_each(|effect| self.perform(node, effect));
@@ -421,8 +451,8 @@ impl World {
             return;
         };
         daemon.busy = false;
-        if turned {
-            self.tell_facts(node);
+        if changed {
+            self.advertise_state(node);
         }
     }
 
@@ -439,8 +469,8 @@ impl World {
         }
     }
 
-    /// Where that is news.
-    pub(super) fn take_in_disk(&mut self, node: usize) {
+    /// Passes the disk state to the controller if it has changed.
+    pub(super) fn sync_disk_state(&mut self, node: usize) {
         let stored = self.stored(node);
         let Some(daemon) = self.hosts[node]
             .daemon
@@ -453,8 +483,8 @@ impl World {
         self.drive(node, Input::Stored(stored));
     }
 
-    fn tell_step(&mut self, node: usize, step: &Step) {
-        self.log.story(self.now, name(node), || {
+    fn log_step(&mut self, node: usize, step: &Step) {
+        self.log.info(self.now, node_name(node), || {
             let phase = if step.from == step.to {
                 format!("{:?}", step.to)
             } else {
@@ -462,27 +492,27 @@ impl World {
             };
             format!(
                 "{:<6} {}  [{phase}, {}]",
-                step.state.word(),
+                step.state.as_str(),
                 step.reason,
                 step.reason_code
             )
         });
     }
 
-    fn tell_facts(&mut self, node: usize) {
+    fn advertise_state(&mut self, node: usize) {
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
         };
-        let facts = daemon.controller.machine().facts();
-        if facts == *daemon.facts {
+        let facts = daemon.controller.machine().advertised_state();
+        if facts == *daemon.advertised {
             return;
         }
-        daemon.facts = Rc::new(facts);
+        daemon.advertised = Rc::new(facts);
         daemon.version += 1;
-        let body = Body::Facts {
+        let body = Body::Advertisement {
             epoch: daemon.epoch,
             version: daemon.version,
-            facts: daemon.facts.clone(),
+            facts: daemon.advertised.clone(),
         };
         self.send_on_all(node, &body);
     }
@@ -492,108 +522,114 @@ impl World {
             return;
         }
         match effect {
-            Effect::Tell(step, _) => self.tell_step(node, &step),
-            Effect::Follow(keeping) => self.start_secondary(node, keeping),
+            Effect::PublishTransition(step, _) => self.log_step(node, &step),
+            Effect::StartSecondary(keeping) => self.start_secondary(node, keeping),
             Effect::Promote(promotion) => self.promote(node, promotion),
-            Effect::EndEngine => self.say_leaving(node),
+            Effect::RequestEngineExit => self.send_leaving(node),
             Effect::StopEngine => self.drop_engine(node),
-            Effect::Seal => self.seal(node),
+            Effect::Quiesce => self.quiesce(node),
             Effect::KillEngine => self.engine_dies(node),
             Effect::FenceEngine => self.with_engine(node, |engine| {
-                (engine.accepts, engine.errors) = (false, true)
+                (engine.accepts, engine.fails_requests) = (false, true)
             }),
-            Effect::Dial => self
+            Effect::ConnectNow => self
                 .primary(node)
                 .into_iter()
                 .for_each(|primary| primary.connected_at = None),
-            Effect::Ask(party, late) => self.begin_ask(node, party, late),
-            Effect::StopAsking => self.with_daemon(node, |daemon| daemon.ask = None),
-            Effect::GiveWay(next, answer) => {
-                if self.give_way(node, next) {
-                    self.take_in_disk(node);
-                    self.drive(node, Input::GaveWay(answer));
+            Effect::RequestPromotion(party, late) => self.begin_arbitration(node, party, late),
+            Effect::CancelPromotionRequest => {
+                self.with_daemon(node, |daemon| daemon.arbitration = None)
+            }
+            Effect::RecordConsent(next, response) => {
+                if self.record_consent(node, next) {
+                    self.sync_disk_state(node);
+                    self.drive(node, Input::ConsentRecorded(response));
                 }
             }
-            Effect::Answer(answer) => self.answer(node, answer),
+            Effect::Respond(response) => self.send_consent_response(node, response),
             Effect::Record(change) => drop(self.record(node, |identity| change.apply(identity))),
-            Effect::MoveRight(right, session, then) => {
-                let forgets = self.bad.follower_forgets && right == Right::Peer;
+            Effect::MoveLease(holder, session, then) => {
+                let forgets = self.bad.secondary_forgets_lease && holder == LeaseHolder::Peer;
                 if self.stored(node).session != Some(session) {
-                    return self.drive(node, Input::RightStays(session));
+                    return self.drive(node, Input::LeaseMoveFailed(session));
                 }
-                if forgets || self.record(node, |identity| identity.right = right) {
-                    self.take_in_disk(node);
+                if forgets || self.record(node, |identity| identity.lease_holder = holder) {
+                    self.sync_disk_state(node);
                     then.into_iter()
                         .for_each(|effect| self.perform(node, effect));
                 }
             }
-            Effect::Overrule(generation) => self.overrule(node, generation),
-            Effect::Say(session, word) => self.send_on_all(node, &Body::Word { session, word }),
-            Effect::AskQuorum => self.ask_quorum(node),
-            Effect::TellWitness(request) => self.ask_witness(node, request),
+            Effect::OverrideWitness(generation) => self.apply_override(node, generation),
+            Effect::SendLeaseMessage(session, message) => {
+                self.send_on_all(node, &Body::Lease { session, message })
+            }
+            Effect::QueryQuorum => self.query_quorum(node),
+            Effect::SendToWitness(request) => self.query_witness(node, request),
             Effect::AddAddresses(_) => self.hosts[node].addresses = true,
             Effect::RemoveAddresses(_) => self.hosts[node].addresses = false,
             Effect::StartApplication(_) => self.start_app(node),
             Effect::StopApplication(_) => self.stop_app(node, false),
-            Effect::ForceApplication(_) | Effect::KillApplication(_) => self.stop_app(node, true),
+            Effect::ForceStopApplication(_) | Effect::KillApplication(_) => {
+                self.stop_app(node, true)
+            }
         }
-        self.take_in_disk(node);
+        self.sync_disk_state(node);
     }
 
-    fn ask_witness(&mut self, node: usize, request: WitnessRequest) {
+    fn query_witness(&mut self, node: usize, request: WitnessRequest) {
         let Some(run) = self.hosts[node].daemon.as_ref().map(|daemon| daemon.run) else {
             return;
         };
         self.send(
             node,
-            THIRD,
+            QUORUM_HOST,
             0,
-            Body::AskWitness {
-                asker: Proc::Daemon,
+            Body::WitnessRequest {
+                requester: Proc::Daemon,
                 run,
                 request: Rc::new(request),
             },
         );
     }
 
-    fn ask_quorum(&mut self, node: usize) {
+    fn query_quorum(&mut self, node: usize) {
         let now = self.hosts[node].clock.moment(self.now);
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
         };
-        daemon.quorum_asked = now;
+        daemon.quorum_queried_at = now;
         let run = daemon.run;
         match self.config.policy.kind {
             QuorumKind::None => {}
-            QuorumKind::Witness => self.ask_witness(node, WitnessRequest::Query),
+            QuorumKind::Witness => self.query_witness(node, WitnessRequest::Query),
             QuorumKind::Tiebreaker => self.send(
                 node,
-                THIRD,
+                QUORUM_HOST,
                 0,
                 Body::Ping {
-                    asker: Proc::Daemon,
+                    requester: Proc::Daemon,
                     run,
                 },
             ),
         }
     }
 
-    /// What the quorum says is as old as the question.
-    fn quorum_says(&mut self, node: usize, said: lease::LeaseEvent) {
+    /// Passes a response of the quorum to the controller. Its age is counted from the request.
+    fn on_quorum_response(&mut self, node: usize, event: lease::LeaseEvent) {
         let now = self.hosts[node].clock.moment(self.now);
         let Some(daemon) = &self.hosts[node].daemon else {
             return;
         };
         let known = !matches!(
-            said,
+            event,
             lease::LeaseEvent::Witness(Reply::Granted { .. } | Reply::Refused { .. })
         );
         let age = if known {
-            now.saturating_sub(daemon.quorum_asked)
+            now.saturating_sub(daemon.quorum_queried_at)
         } else {
             Duration::ZERO
         };
-        self.drive(node, Input::Quorum(said, age));
+        self.drive(node, Input::Quorum(event, age));
     }
 
     fn with_daemon(&mut self, node: usize, change: impl FnOnce(&mut Daemon)) {
@@ -602,45 +638,50 @@ impl World {
         }
     }
 
-    fn begin_ask(&mut self, node: usize, mut from: Candidate, late: bool) {
-        let fresh = self.fresh();
+    fn begin_arbitration(&mut self, node: usize, mut from: Candidate, late: bool) {
+        let fresh = self.random_uuid();
         let mut next = fresh;
-        if !self.record(node, |identity| next = identity.intend(fresh)) {
+        if !self.record(node, |identity| next = identity.record_intent(fresh)) {
             return;
         }
         let host = &mut self.hosts[node];
         from.replica = host.disk.replica.clone();
         let (now, policy) = (host.clock.moment(self.now), &self.config.policy);
-        let ask = LeadRequest::new(
+        let request = LeadRequest::new(
             policy.kind,
             policy.profile,
-            PeerQuestion { from, next },
+            ConsentRequest { from, next },
             now,
             late,
         );
         let since_contact = host.daemon.as_ref().map_or(Duration::ZERO, |daemon| {
             daemon.controller.since_contact(now)
         });
-        let ask = self.with_fencing(node, ask, since_contact);
-        self.with_daemon(node, |daemon| daemon.ask = Some(ask));
-        self.take_in_disk(node);
-        self.step_ask(node, AskEvent::Tick);
+        let request = self.with_fencing(node, request, since_contact);
+        self.with_daemon(node, |daemon| daemon.arbitration = Some(request));
+        self.sync_disk_state(node);
+        self.step_arbitration(node, ArbitrationEvent::Tick);
     }
 
-    /// The engine has to end its session first, so a paused one delays it.
-    fn give_way(&mut self, node: usize, next: Generation) -> bool {
+    /// Records this node's consent. The engine must close its session first, so a paused engine
+    /// prevents it.
+    fn record_consent(&mut self, node: usize, next: Generation) -> bool {
         let host = &self.hosts[node];
-        let follows = host.engine.as_ref().is_some_and(Engine::follows);
-        // An engine that serves would have to be fenced first, and what was decided before something has begun is void.
+        let follows = host.engine.as_ref().is_some_and(Engine::is_secondary);
+        // A serving engine would have to be fenced first, and a decision made before a new
+        // generation began is void.
         let serves = host
             .engine
             .as_ref()
-            .is_some_and(|engine| engine.leads() && !engine.errors);
+            .is_some_and(|engine| engine.is_primary() && !engine.fails_requests);
         let known = host
             .daemon
             .as_ref()
             .and_then(|daemon| daemon.stored.replica.current);
-        if follows && self.now < host.paused[1] || serves || host.disk.replica.current != known {
+        if follows && self.now < host.paused_until[1]
+            || serves
+            || host.disk.replica.current != known
+        {
             return false;
         }
         if !self.bad.consent_unrecorded && !self.record(node, |identity| identity.yield_to(next)) {
@@ -649,39 +690,39 @@ impl World {
         if follows {
             self.end_session(node);
         }
-        self.primary(node).into_iter().for_each(Primary::gives_up);
+        self.primary(node).into_iter().for_each(Primary::give_up);
         true
     }
 
-    fn answer(&mut self, node: usize, answer: Answer) {
-        let Some((network, asker, run, next)) = self.hosts[node]
+    fn send_consent_response(&mut self, node: usize, response: ConsentResponse) {
+        let Some((network, requester, run, next)) = self.hosts[node]
             .daemon
             .as_mut()
-            .and_then(|daemon| daemon.answering.take())
+            .and_then(|daemon| daemon.pending_consent.take())
         else {
             return;
         };
-        self.log.detail(self.now, name(node), || {
-            format!("answers about {}: {answer:?}", short(next))
+        self.log.detail(self.now, node_name(node), || {
+            format!("responds about {}: {response:?}", abbreviate(next))
         });
         self.send(
             node,
             1 - node,
             network,
-            Body::Answer {
-                asker,
+            Body::ConsentResponse {
+                requester,
                 run,
                 next,
-                answer,
+                response,
             },
         );
     }
 
     /// Records the generation, then starts the engine.
     fn promote(&mut self, node: usize, promotion: Promotion) {
-        let next = promotion.generation.unwrap_or_else(|| self.fresh());
+        let next = promotion.generation.unwrap_or_else(|| self.random_uuid());
         if promotion.accepted {
-            self.overrule(node, next);
+            self.apply_override(node, next);
         }
         let boot = self.hosts[node].boot_id();
         let recorded = self.record_or_create(node, |identity| {
@@ -689,7 +730,7 @@ impl World {
                 current: next,
                 ..Identity::create("simulated")
             });
-            identity.begin(next, &promotion.superseded, boot);
+            identity.begin_generation(next, &promotion.superseded, boot);
             if promotion.accepted {
                 identity.mark_forced();
             }
@@ -699,20 +740,27 @@ impl World {
         }
     }
 
-    /// The operator's word: what is not here is given up, and the witness is told if it can be.
-    fn overrule(&mut self, node: usize, next: Generation) {
-        self.ledger.accepted(node, self.hosts[node].disk.data.has);
+    /// Applies an `--accept` override: data that is missing here is given up, and the witness is
+    /// updated if it is reachable.
+    fn apply_override(&mut self, node: usize, next: Generation) {
+        self.ledger
+            .accept_loss(node, self.hosts[node].disk.data.applied);
         self.accepted = true;
-        let reached = self.third.up
-            && self.now >= self.third.paused
-            && self.net.carries(node, THIRD, 0)
-            && self.net.carries(THIRD, node, 0);
+        let reached = self.quorum_host.up
+            && self.now >= self.quorum_host.paused_until
+            && self.net.is_link_up(node, QUORUM_HOST, 0)
+            && self.net.is_link_up(QUORUM_HOST, node, 0);
         if self.config.policy.kind == QuorumKind::Witness && reached {
-            let version = match self.third.witness.handle(MODULE, &WitnessRequest::Query).0 {
+            let version = match self
+                .quorum_host
+                .witness
+                .handle(MODULE, &WitnessRequest::Query)
+                .0
+            {
                 Reply::Known { record, .. } => record.map_or(0, |record| record.version),
                 _ => 0,
             };
-            self.third.witness.handle(
+            self.quorum_host.witness.handle(
                 MODULE,
                 &WitnessRequest::Force {
                     version,
@@ -723,12 +771,12 @@ impl World {
         }
     }
 
-    /// Their data as sets of operations.
+    /// Returns both nodes' data as sets of operations.
     pub(super) fn data(&self) -> [Data; 2] {
         [self.hosts[0].disk.data, self.hosts[1].disk.data]
     }
 
-    pub(super) fn stands(&self, node: usize) -> (Relation, State) {
+    pub(super) fn relation_and_state(&self, node: usize) -> (Relation, State) {
         let (mine, theirs) = (
             &self.hosts[node].disk.replica,
             &self.hosts[1 - node].disk.replica,
@@ -737,20 +785,20 @@ impl World {
     }
 }
 
-/// For lines: a generation is told by its first letters.
-pub(super) fn short(generation: Generation) -> String {
+/// Abbreviates a generation to its first digits for log lines.
+pub(super) fn abbreviate(generation: Generation) -> String {
     generation.simple().to_string()[..6].to_owned()
 }
 
 fn describe(replica: &Replica) -> String {
-    let current = replica.current.map_or("none".into(), short);
+    let current = replica.current.map_or("none".into(), abbreviate);
     let intent = replica.intent.map_or(String::new(), |intent| {
-        format!(", intent {}", short(intent))
+        format!(", intent {}", abbreviate(intent))
     });
     let flags = [
         (replica.alone, "alone"),
         (replica.clean, "clean"),
-        (!replica.whole, "not whole"),
+        (!replica.has_all_acked_writes, "may lack acked writes"),
         (replica.rebooted, "rebooted"),
     ];
     let flags: Vec<&str> = flags
@@ -759,10 +807,10 @@ fn describe(replica: &Replica) -> String {
         .map(|(_, word)| *word)
         .collect();
     format!(
-        "{current} {:?} {:?}, right {:?}{intent} {}",
+        "{current} {:?} {:?}, lease {:?}{intent} {}",
         replica.data,
         replica.role,
-        replica.right,
+        replica.lease_holder,
         flags.join(" ")
     )
 }

@@ -1,5 +1,8 @@
-//! The modelled engine: a sequence of operations, kept on two nodes. It has the order of the real one: applied locally,
-//! sent, acknowledged when the secondary has it; when the secondary is lost it holds all replies and asks by itself.
+//! The modelled engine, which replicates a sequence of operations between two nodes.
+//!
+//! It follows the real engine's order: an operation is applied locally, sent, and acknowledged when
+//! the secondary has it. When the secondary is lost, it suspends all replies and runs its own
+//! arbitration.
 
 mod primary;
 mod secondary;
@@ -8,50 +11,51 @@ pub(super) use primary::Primary;
 pub(super) use secondary::Secondary;
 
 use super::host::{AppState, Ops};
-use super::log::name;
-use super::queue::{Body, Happening, Packet, Proc};
+use super::log::node_name;
+use super::queue::{Body, Packet, Proc, SimEvent};
 use super::world::World;
 use cluster::Moment;
-use cluster::controller::{Cause, Input, Report};
-use cluster::quorum::AskEvent;
+use cluster::controller::{Cause, EngineReport, Input};
+use cluster::quorum::ArbitrationEvent;
 use cluster::replica::Identity;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// For what the daemon and the engine of one node tell each other.
-const LOCAL: u64 = 1;
+/// The latency of messages between the daemon and the engine of one node, in milliseconds.
+const LOCAL_LATENCY_MS: u64 = 1;
 
-/// In the ordered stream of a session.
+/// A frame in the ordered stream of a session.
 #[derive(Clone, Debug)]
 pub(super) enum Frame {
-    /// Somebody is there.
-    Pulse,
-    /// To the secondary: this is who I am; it records that its copy is torn before it goes on.
+    /// A keepalive.
+    Keepalive,
+    /// To the secondary: the primary's identity. The secondary must record its copy as inconsistent
+    /// before it continues.
     Begin(Rc<Identity>),
-    /// From the secondary: recorded.
-    Torn,
+    /// From the secondary: its copy is recorded as inconsistent.
+    Inconsistent,
     /// To the secondary: all of the data.
     Copy(Ops),
-    /// From the secondary: applied.
+    /// From the secondary: the data is applied.
     Copied,
-    /// To the secondary: you have everything of this.
+    /// To the secondary: the resync of this generation is complete.
     Done(Rc<Identity>),
-    /// From the secondary: recorded.
+    /// From the secondary: it has recorded that it is in sync.
     InSync,
-    /// To the secondary: one operation, and whether its reply waits for the acknowledgement.
+    /// To the secondary: one operation, and whether it must be flushed.
     Op { op: u32, fsync: bool },
-    /// From the secondary.
+    /// From the secondary: the acknowledgement of an operation.
     Acked(u32),
-    /// To the secondary: this was all; flush and record that both are clean.
+    /// To the secondary: a clean shutdown. It must flush and record that both copies are clean.
     Leave,
-    /// From the secondary: recorded.
-    Left,
-    /// From the secondary: it leaves, go on without it.
+    /// From the secondary: the clean shutdown is recorded.
+    LeaveAcked,
+    /// From the secondary: it is stopping, so the primary should continue without it.
     Leaving,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Part {
+pub(super) enum EngineRole {
     Primary(Box<Primary>),
     Secondary(Secondary),
 }
@@ -59,76 +63,76 @@ pub(super) enum Part {
 #[derive(Clone, Debug)]
 pub(super) struct Engine {
     pub run: u32,
-    /// It has started.
+    /// True once the engine has started.
     pub up: bool,
-    pub part: Part,
-    /// It answers the application.
+    pub role: EngineRole,
+    /// True while it accepts the application's requests.
     pub accepts: bool,
-    /// It answers the application with errors.
-    pub errors: bool,
-    /// The session; 0 for none.
+    /// True if it fails the application's requests.
+    pub fails_requests: bool,
+    /// The session number, or 0 if there is none.
     pub session: u32,
     pub sent: u32,
     pub expected: u32,
     silence: Duration,
-    ticked: Moment,
+    last_tick: Moment,
 }
 
 impl Engine {
-    fn new(run: u32, part: Part, now: Moment) -> Engine {
-        let (silence, ticked) = (Duration::ZERO, now);
+    fn new(run: u32, role: EngineRole, now: Moment) -> Engine {
+        let (silence, last_tick) = (Duration::ZERO, now);
         Engine {
             run,
             up: false,
-            part,
+            role,
             accepts: true,
-            errors: false,
+            fails_requests: false,
             session: 0,
             sent: 0,
             expected: 1,
             silence,
-            ticked,
+            last_tick,
         }
     }
 
-    pub fn leads(&self) -> bool {
-        matches!(self.part, Part::Primary(_))
+    pub fn is_primary(&self) -> bool {
+        matches!(self.role, EngineRole::Primary(_))
     }
 
-    pub fn follows(&self) -> bool {
-        matches!(self.part, Part::Secondary(_))
+    pub fn is_secondary(&self) -> bool {
+        matches!(self.role, EngineRole::Secondary(_))
     }
 
     pub fn in_sync(&self) -> bool {
-        match &self.part {
-            Part::Primary(primary) => primary.in_sync(),
-            Part::Secondary(secondary) => self.session != 0 && secondary.in_sync,
+        match &self.role {
+            EngineRole::Primary(primary) => primary.in_sync(),
+            EngineRole::Secondary(secondary) => self.session != 0 && secondary.in_sync,
         }
     }
 
-    /// The application waits for replies that may not be given.
-    pub fn blocks(&self) -> bool {
-        matches!(&self.part, Part::Primary(primary) if !self.errors && primary.pending.iter().any(|pending| !pending.ahead))
+    /// Returns true if the application is waiting for suspended replies.
+    pub fn has_blocked_requests(&self) -> bool {
+        matches!(&self.role, EngineRole::Primary(primary) if !self.fails_requests && primary.pending.iter().any(|pending| !pending.acked_early))
     }
 
-    /// What it says of itself.
-    pub fn report(&self) -> Report {
-        let report = Report {
+    /// Returns the engine's status report.
+    pub fn report(&self) -> EngineReport {
+        let report = EngineReport {
             session: self.session != 0,
             in_sync: self.in_sync(),
-            ..Report::default()
+            ..EngineReport::default()
         };
-        match &self.part {
-            Part::Primary(primary) => primary.report(Report {
+        match &self.role {
+            EngineRole::Primary(primary) => primary.report(EngineReport {
                 primary: true,
                 serving: self.up,
                 ..report
             }),
-            Part::Secondary(secondary) => secondary.report(report),
+            EngineRole::Secondary(secondary) => secondary.report(report),
         }
     }
 
-    fn open(&mut self, session: u32) {
+    fn open_session(&mut self, session: u32) {
         (self.session, self.sent, self.expected, self.silence) = (session, 0, 1, Duration::ZERO);
     }
 }
@@ -152,39 +156,43 @@ impl World {
                 .is_some_and(|engine| engine.session == session)
     }
 
-    fn start_engine(&mut self, node: usize, part: Part, after: u64) {
+    fn start_engine(&mut self, node: usize, role: EngineRole, after: u64) {
         let now = self.hosts[node].clock.moment(self.now);
         self.drop_engine(node);
         let host = &mut self.hosts[node];
         let run = host.next_run();
         host.engine_run = run;
-        host.engine = Some(Engine::new(run, part, now));
+        host.engine = Some(Engine::new(run, role, now));
         self.queue
-            .push(self.now + after, Happening::EngineUp { node, run });
+            .push(self.now + after, SimEvent::EngineUp { node, run });
     }
 
-    pub(super) fn start_secondary(&mut self, node: usize, keeps: bool) {
-        self.start_engine(node, Part::Secondary(Secondary::new(keeps)), 5);
+    pub(super) fn start_secondary(&mut self, node: usize, preserves_conflicts: bool) {
+        self.start_engine(
+            node,
+            EngineRole::Secondary(Secondary::new(preserves_conflicts)),
+            5,
+        );
     }
 
     pub(super) fn start_primary(&mut self, node: usize) {
         let delay = 10 + self.rng.below(40);
-        self.start_engine(node, Part::Primary(Box::default()), delay);
+        self.start_engine(node, EngineRole::Primary(Box::default()), delay);
     }
 
-    /// Its news.
-    pub(super) fn tell(&mut self, node: usize) {
+    /// Sends the engine's status report to its daemon.
+    pub(super) fn report_to_daemon(&mut self, node: usize) {
         let Some(report) = self.hosts[node].engine.as_ref().map(Engine::report) else {
             return;
         };
-        self.tell_daemon(node, Input::Engine(report));
+        self.send_to_daemon(node, Input::Engine(report));
     }
 
-    fn tell_daemon(&mut self, node: usize, input: Input) {
+    fn send_to_daemon(&mut self, node: usize, input: Input) {
         let (run, input) = (self.hosts[node].engine_run, Box::new(input));
         self.queue.push(
-            self.now + LOCAL,
-            Happening::Told {
+            self.now + LOCAL_LATENCY_MS,
+            SimEvent::Report {
                 node,
                 from: Proc::Engine,
                 run,
@@ -198,13 +206,13 @@ impl World {
         let Some(engine) = self.engine(node).filter(|engine| engine.run == run) else {
             return;
         };
-        (engine.up, engine.ticked) = (true, now);
-        self.tell(node);
+        (engine.up, engine.last_tick) = (true, now);
+        self.report_to_daemon(node);
         self.queue
-            .push(self.now + 1, Happening::EngineTick { node, run });
+            .push(self.now + 1, SimEvent::EngineTick { node, run });
     }
 
-    /// Gone, whoever ended it: the kernel closes its connection.
+    /// Removes the engine, whatever ended it. The kernel closes its connection.
     pub(super) fn drop_engine(&mut self, node: usize) {
         if let Some(engine) = self.hosts[node].engine.take()
             && engine.session != 0
@@ -221,38 +229,38 @@ impl World {
         }
     }
 
-    /// Kill -9.
+    /// Kills the engine, as with `kill -9`.
     pub(super) fn engine_dies(&mut self, node: usize) {
         if self.hosts[node].engine.is_some() {
             self.drop_engine(node);
-            self.tell_daemon(
+            self.send_to_daemon(
                 node,
-                Input::EngineEnded(Some((Cause::Failed, "killed".into()))),
+                Input::EngineExited(Some((Cause::Failed, "killed".into()))),
             );
         }
     }
 
-    /// A secondary ends its session: nothing that it brings is taken or acknowledged any more.
+    /// Closes a secondary's session. No further frames of it are applied or acknowledged.
     pub(super) fn end_session(&mut self, node: usize) {
         let Some(engine) = self.engine(node) else {
             return;
         };
         let session = std::mem::take(&mut engine.session);
-        if let Part::Secondary(secondary) = &mut engine.part {
+        if let EngineRole::Secondary(secondary) = &mut engine.role {
             secondary.in_sync = false;
         }
         if session != 0 {
             let network = self.best_network();
             self.send(node, 1 - node, network, Body::Closed { session });
-            self.tell(node);
+            self.report_to_daemon(node);
         }
     }
 
-    pub(super) fn seal(&mut self, node: usize) {
+    pub(super) fn quiesce(&mut self, node: usize) {
         let Some(engine) = self.engine(node) else {
             return;
         };
-        if engine.follows() {
+        if engine.is_secondary() {
             self.end_session(node);
             self.hosts[node].engine = None;
             self.hosts[node].disk.data.flush();
@@ -260,11 +268,11 @@ impl World {
                 identity.state = identity.state.flush_secondary()
             });
         } else {
-            self.seal_primary(node);
+            self.quiesce_primary(node);
         }
     }
 
-    pub(super) fn say(&mut self, node: usize, frame: Frame) {
+    pub(super) fn send_frame(&mut self, node: usize, frame: Frame) {
         let network = self.best_network();
         let Some(engine) = self.engine(node) else {
             return;
@@ -290,32 +298,32 @@ impl World {
         let profile = self.config.policy.profile;
         let host = &mut self.hosts[node];
         let now = host.clock.moment(self.now);
-        let next = host.clock.world(profile.pulse);
+        let next = host.clock.to_sim_time(profile.heartbeat_interval);
         let Some(engine) = host.engine.as_mut().filter(|engine| engine.run == run) else {
             return;
         };
-        let passed = now.saturating_sub(engine.ticked);
-        engine.ticked = now;
-        // Our own pause is not the peer's.
-        engine.silence += passed.min(profile.pulse * 2);
+        let passed = now.saturating_sub(engine.last_tick);
+        engine.last_tick = now;
+        // A local pause does not count against the peer.
+        engine.silence += passed.min(profile.heartbeat_interval * 2);
         let silent = engine.session != 0 && engine.silence >= profile.degrade;
-        let leads = engine.leads();
+        let primary_role = engine.is_primary();
         self.queue
-            .push(self.now + next, Happening::EngineTick { node, run });
+            .push(self.now + next, SimEvent::EngineTick { node, run });
         if self.rng.one_in(64) {
             self.hosts[node].disk.data.flush();
         }
-        match (leads, silent) {
-            (true, true) => self.lose(node, "silent"),
+        match (primary_role, silent) {
+            (true, true) => self.lose_secondary(node, "silent"),
             (false, true) => self.end_session(node),
-            _ => self.say(node, Frame::Pulse),
+            _ => self.send_frame(node, Frame::Keepalive),
         }
-        if leads {
+        if primary_role {
             self.primary_tick(node, now);
         }
     }
 
-    pub(super) fn engine_hears(&mut self, node: usize, packet: Packet) {
+    pub(super) fn engine_receive(&mut self, node: usize, packet: Packet) {
         let host = &mut self.hosts[node];
         let Some(engine) = host.engine.as_mut().filter(|engine| engine.up) else {
             if let Body::Stream { session, .. } = packet.body {
@@ -325,17 +333,17 @@ impl World {
         };
         let run = engine.run;
         match packet.body {
-            Body::Connect { session } => self.hear_connect(node, session),
-            Body::Accept { session } => self.hear_accept(node, session),
-            Body::Closed { session } if session == engine.session => match engine.leads() {
-                true => self.lose(node, "connection closed"),
+            Body::Connect { session } => self.on_connect(node, session),
+            Body::Accept { session } => self.on_accept(node, session),
+            Body::Closed { session } if session == engine.session => match engine.is_primary() {
+                true => self.lose_secondary(node, "connection closed"),
                 false => self.end_session(node),
             },
             Body::Stream {
                 session, number, ..
             } if session == engine.session && number > engine.expected => {
                 self.queue
-                    .push(self.now + 3, Happening::Packet(Box::new(packet)));
+                    .push(self.now + 3, SimEvent::Packet(Box::new(packet)));
             }
             Body::Stream {
                 session,
@@ -344,29 +352,33 @@ impl World {
             } if session == engine.session && number == engine.expected => {
                 engine.expected += 1;
                 engine.silence = Duration::ZERO;
-                match engine.leads() {
-                    true => self.primary_hears(node, frame),
-                    false => self.secondary_hears(node, frame),
+                match engine.is_primary() {
+                    true => self.primary_receive(node, frame),
+                    false => self.secondary_receive(node, frame),
                 }
             }
             Body::Stream { session, .. } if session != engine.session => {
                 self.send(node, packet.from, packet.network, Body::Closed { session });
             }
-            Body::Answer {
+            Body::ConsentResponse {
                 run: to,
                 next,
-                answer,
+                response,
                 ..
-            } if to == run => self.engine_asks(node, AskEvent::Peer(next, answer)),
-            Body::Witness { run: to, reply, .. } if to == run => {
-                self.engine_asks(node, AskEvent::Witness((*reply).clone()))
+            } if to == run => {
+                self.step_engine_arbitration(node, ArbitrationEvent::Peer(next, response))
             }
-            Body::Pong { run: to, .. } if to == run => self.engine_asks(node, AskEvent::Pong),
+            Body::WitnessReply { run: to, reply, .. } if to == run => {
+                self.step_engine_arbitration(node, ArbitrationEvent::Witness((*reply).clone()))
+            }
+            Body::Pong { run: to, .. } if to == run => {
+                self.step_engine_arbitration(node, ArbitrationEvent::Pong)
+            }
             _ => {}
         }
     }
 
-    /// The application does something.
+    /// Issues one write of the application.
     pub(super) fn write(&mut self, node: usize, run: u32) {
         let fsync = self.config.durable || self.rng.one_in(3);
         let next = self.now + self.config.write_every / 2 + self.rng.below(self.config.write_every);
@@ -374,46 +386,46 @@ impl World {
         if host.app.run != run || host.app.state != AppState::Running {
             return;
         }
-        self.queue.push(next, Happening::Write { node, run });
+        self.queue.push(next, SimEvent::Write { node, run });
         let Some(engine) = host.engine.as_mut() else {
             return;
         };
-        let Part::Primary(primary) = &mut engine.part else {
+        let EngineRole::Primary(primary) = &mut engine.role else {
             return;
         };
         if !engine.up
             || !engine.accepts
-            || primary.sealing
+            || primary.quiescing
             || primary.pending.len() >= 6
-            || self.ops >= super::host::MOST_OPS
+            || self.ops >= super::host::MAX_OPS
         {
             return;
         }
         let op = self.ops;
         self.ops += 1;
-        host.disk.data.has |= 1 << op;
+        host.disk.data.applied |= 1 << op;
         if fsync {
             host.disk.data.stable |= 1 << op;
         }
-        self.ledger.applied(node, op);
+        self.ledger.record_applied(node, op);
         self.submit(node, op, fsync);
     }
 
-    /// The application is told that an operation is done.
+    /// Acknowledges an operation to the application.
     pub(super) fn acknowledge(&mut self, node: usize, op: u32, fsync: bool) {
         if fsync {
-            self.promise(node, op);
+            self.guarantee_early_acks(node, op);
         }
-        let parted = self.may_part();
+        let may_diverge = self.may_split_brain();
         let data = self.data();
-        self.log.detail(self.now, name(node), || {
+        self.log.detail(self.now, node_name(node), || {
             format!("acknowledges {op}{}", if fsync { " (fsync)" } else { "" })
         });
-        let broken = self.ledger.acknowledge(node, op, fsync, data, parted);
-        self.broken(node, broken);
+        let broken = self.ledger.acknowledge(node, op, fsync, data, may_diverge);
+        self.report_violation(node, broken);
     }
 
-    pub(super) fn asker(&self, node: usize) -> (Proc, u32) {
+    pub(super) fn engine_requester(&self, node: usize) -> (Proc, u32) {
         (Proc::Engine, self.hosts[node].engine_run)
     }
 }

@@ -1,65 +1,66 @@
-//! Faults as they strike.
+//! Injects faults into the simulated world.
 
-use super::host::DieAt;
-use super::log::name;
+use super::host::CrashPoint;
+use super::log::node_name;
 use super::net::BOTH;
 use super::plan::Fault;
-use super::queue::{Happening, Ms, Proc};
+use super::queue::{Ms, Proc, SimEvent};
 use super::world::World;
 use cluster::failover::Command;
 
 impl World {
-    /// A plan's faults, from now on.
-    pub(super) fn expect(&mut self, faults: &[(Ms, Fault)]) {
+    /// Schedules the faults of a plan, relative to the current time.
+    pub(super) fn schedule_faults(&mut self, faults: &[(Ms, Fault)]) {
         self.faults = faults.to_vec();
-        for (at, (when, _)) in faults.iter().enumerate() {
-            self.queue.push(self.now + when, Happening::Fault { at });
+        for (index, (when, _)) in faults.iter().enumerate() {
+            self.queue.push(self.now + when, SimEvent::Fault { index });
         }
     }
 
-    pub(super) fn strike(&mut self, at: usize) {
-        let fault = self.faults[at].1;
-        if !matches!(fault, Fault::Order { .. } | Fault::StopAll) {
-            self.log.story(self.now, "fault", || describe(fault));
+    pub(super) fn inject_fault(&mut self, index: usize) {
+        let fault = self.faults[index].1;
+        if !matches!(fault, Fault::Operator { .. } | Fault::StopAll) {
+            self.log.info(self.now, "fault", || describe(fault));
         }
-        self.trouble = self.trouble.max(self.now);
+        self.last_fault_at = self.last_fault_at.max(self.now);
         match fault {
             Fault::Cut {
                 networks,
                 directions,
                 length,
-            } => self.cut(networks, directions, Some(length)),
-            Fault::CutThird {
+            } => self.cut_links(networks, directions, Some(length)),
+            Fault::CutQuorum {
                 nodes,
                 directions,
                 length,
             } => {
                 for node in (0..2).filter(|node| nodes >> node & 1 == 1) {
-                    self.net.third_cut[node] |= directions;
+                    self.net.quorum_cut[node] |= directions;
                 }
-                self.back_after(length);
+                self.restore_links_after(length);
             }
             Fault::Flap {
                 period,
                 times,
                 directions,
             } => {
-                self.net.change += 1;
-                let change = self.net.change;
+                self.net.link_fault_id += 1;
+                let change = self.net.link_fault_id;
                 self.flap(change, times * 2, directions, period);
             }
-            Fault::Storm {
+            Fault::PacketFaults {
                 loss,
-                double,
-                slow,
+                duplication,
+                max_delay,
                 length,
             } => {
-                (self.net.loss, self.net.double, self.net.slow) = (loss, double, slow);
-                self.net.calm_change += 1;
+                (self.net.loss, self.net.duplication, self.net.max_delay) =
+                    (loss, duplication, max_delay);
+                self.net.packet_fault_id += 1;
                 self.queue.push(
                     self.now + length,
-                    Happening::CalmDown {
-                        change: self.net.calm_change,
+                    SimEvent::EndPacketFaults {
+                        change: self.net.packet_fault_id,
                     },
                 );
             }
@@ -69,15 +70,15 @@ impl World {
                 length,
             } => {
                 let until = self.now + length;
-                self.trouble = self.trouble.max(until);
-                for (at, paused) in self.hosts[node].paused.iter_mut().enumerate() {
-                    if process.is_none_or(|process| process as usize == at) {
+                self.last_fault_at = self.last_fault_at.max(until);
+                for (index, paused) in self.hosts[node].paused_until.iter_mut().enumerate() {
+                    if process.is_none_or(|process| process as usize == index) {
                         *paused = until.max(*paused);
                     }
                 }
             }
-            Fault::PauseThird { length } => {
-                self.third.paused = self.third.paused.max(self.now + length)
+            Fault::PauseWitness { length } => {
+                self.quorum_host.paused_until = self.quorum_host.paused_until.max(self.now + length)
             }
             Fault::Kill {
                 node,
@@ -92,23 +93,25 @@ impl World {
                 process: Proc::App,
             }
             | Fault::AppFails { node } => self.app_fails(node),
-            Fault::KillBoth { node } => {
+            Fault::KillDaemonAndEngine { node } => {
                 self.engine_dies(node);
                 self.kill_daemon(node, true);
             }
-            Fault::Off {
+            Fault::PowerOff {
                 node,
-                loses,
-                put_back,
-                back,
+                loses_unflushed,
+                roll_back,
+                downtime,
             } => {
-                self.power_off(node, loses, put_back);
-                self.queue.push(self.now + back, Happening::Boot { node });
+                self.power_off(node, loses_unflushed, roll_back);
+                self.queue
+                    .push(self.now + downtime, SimEvent::Boot { node });
             }
-            Fault::BothOff { first, second } => {
-                for (node, back) in [(0, first), (1, second)] {
+            Fault::PowerOffBoth { first, second } => {
+                for (node, downtime) in [(0, first), (1, second)] {
                     self.power_off(node, true, false);
-                    self.queue.push(self.now + back, Happening::Boot { node });
+                    self.queue
+                        .push(self.now + downtime, SimEvent::Boot { node });
                 }
             }
             Fault::Snapshot { node } => {
@@ -116,46 +119,59 @@ impl World {
                 disk.data.flush();
                 self.hosts[node].snapshot = Some((disk.identity.clone(), disk.session, disk.data));
             }
-            Fault::DieAtRecord { node, after, back } => {
-                self.hosts[node].die = Some(if after { DieAt::After } else { DieAt::Before });
+            Fault::CrashAtRecord {
+                node,
+                after,
+                downtime,
+            } => {
+                self.hosts[node].crash_point = Some(if after {
+                    CrashPoint::After
+                } else {
+                    CrashPoint::Before
+                });
                 self.queue
-                    .push(self.now + back + 1000, Happening::Boot { node });
+                    .push(self.now + downtime + 1000, SimEvent::Boot { node });
             }
-            Fault::ThirdOff { blank, length } => {
-                self.third.up = false;
+            Fault::QuorumHostOff { blank, length } => {
+                self.quorum_host.up = false;
                 if blank {
-                    self.blank_witness();
+                    self.wipe_witness();
                 }
-                self.queue.push(self.now + length, Happening::ThirdUp);
+                self.queue.push(self.now + length, SimEvent::QuorumHostUp);
             }
             Fault::Clock { node, rate, jump } => {
                 let now = self.now;
-                self.hosts[node].clock.change(now, rate, jump);
+                self.hosts[node].clock.set_rate(now, rate, jump);
             }
             Fault::AppHangs { node } => self.hosts[node].app.hangs = true,
             Fault::Check {
                 node,
-                wants,
+                on_failure,
                 length,
             } => {
                 self.queue.push(
                     self.now,
-                    Happening::Check {
+                    SimEvent::Check {
                         node,
-                        wants: Some(wants),
+                        on_failure: Some(on_failure),
                     },
                 );
-                self.queue
-                    .push(self.now + length, Happening::Check { node, wants: None });
+                self.queue.push(
+                    self.now + length,
+                    SimEvent::Check {
+                        node,
+                        on_failure: None,
+                    },
+                );
             }
-            Fault::Order { node, command } => self
+            Fault::Operator { node, command } => self
                 .queue
-                .push(self.now, Happening::Order { node, command }),
+                .push(self.now, SimEvent::Operator { node, command }),
             Fault::StopAll => {
                 for node in 0..2 {
                     self.queue.push(
                         self.now,
-                        Happening::Order {
+                        SimEvent::Operator {
                             node,
                             command: Command::StopAll,
                         },
@@ -165,70 +181,71 @@ impl World {
         }
     }
 
-    fn cut(&mut self, networks: u8, directions: u8, length: Option<Ms>) {
+    fn cut_links(&mut self, networks: u8, directions: u8, length: Option<Ms>) {
         for network in (0..self.net.networks)
             .filter(|network| networks >> network & 1 == 1 || self.net.networks == 1)
         {
             self.net.cut[network] |= directions;
         }
         if let Some(length) = length {
-            self.back_after(length);
+            self.restore_links_after(length);
         }
     }
 
-    fn back_after(&mut self, length: Ms) {
-        self.net.change += 1;
+    fn restore_links_after(&mut self, length: Ms) {
+        self.net.link_fault_id += 1;
         self.queue.push(
             self.now + length,
-            Happening::LinkBack {
-                change: self.net.change,
+            SimEvent::RestoreLinks {
+                change: self.net.link_fault_id,
             },
         );
     }
 
-    /// The latest cut is over, and with it all earlier ones.
-    pub(super) fn links_back(&mut self, change: u32) {
-        if change == self.net.change {
+    /// Ends the latest link cut, and with it all earlier ones. Does nothing if `change` has been
+    /// superseded.
+    pub(super) fn restore_links(&mut self, change: u32) {
+        if change == self.net.link_fault_id {
             self.log
-                .story(self.now, "network", || "all links carry again".into());
-            (self.net.cut, self.net.third_cut) = Default::default();
-            self.trouble = self.trouble.max(self.now);
+                .info(self.now, "network", || "all links are restored".into());
+            (self.net.cut, self.net.quorum_cut) = Default::default();
+            self.last_fault_at = self.last_fault_at.max(self.now);
         }
     }
 
-    pub(super) fn flap(&mut self, change: u32, left: u32, mask: u8, period: Ms) {
-        if change != self.net.change || left == 0 {
-            return self.links_back(change);
+    pub(super) fn flap(&mut self, change: u32, remaining: u32, mask: u8, period: Ms) {
+        if change != self.net.link_fault_id || remaining == 0 {
+            return self.restore_links(change);
         }
-        self.trouble = self.trouble.max(self.now);
-        let down = left.is_multiple_of(2);
+        self.last_fault_at = self.last_fault_at.max(self.now);
+        let down = remaining.is_multiple_of(2);
         self.net.cut = [if down { mask & BOTH } else { 0 }; super::net::NETWORKS];
-        self.log.story(self.now, "network", || {
-            format!("flaps: {}", if down { "cut" } else { "carries" })
+        self.log.info(self.now, "network", || {
+            format!("flapping: {}", if down { "down" } else { "up" })
         });
         self.queue.push(
             self.now + period,
-            Happening::Flap {
+            SimEvent::Flap {
                 change,
-                left: left - 1,
+                remaining: remaining - 1,
                 mask,
                 period,
             },
         );
     }
 
-    pub(super) fn calm_down(&mut self, change: u32) {
-        if change == self.net.calm_change {
-            (self.net.loss, self.net.double, self.net.slow) = (0, 0, 0);
-            self.trouble = self.trouble.max(self.now);
+    pub(super) fn end_packet_faults(&mut self, change: u32) {
+        if change == self.net.packet_fault_id {
+            (self.net.loss, self.net.duplication, self.net.max_delay) = (0, 0, 0);
+            self.last_fault_at = self.last_fault_at.max(self.now);
         }
     }
 }
 
-fn arrow(directions: u8, there: &str, back: &str, both: &str) -> String {
+fn describe_direction(directions: u8, forward: &str, backward: &str, both: &str) -> String {
     match directions {
-        1 => there.into(),
-        2 => back.into(),
+        1 => forward.into(),
+        2 => backward.into(),
         _ => both.into(),
     }
 }
@@ -240,14 +257,14 @@ fn describe(fault: Fault) -> String {
             directions,
             ..
         } => {
-            let which = if networks == 3 {
+            let network_names = if networks == 3 {
                 "all networks".into()
             } else {
                 format!("network {}", networks >> 1)
             };
             format!(
-                "{which} cut, {}",
-                arrow(
+                "{network_names} cut, {}",
+                describe_direction(
                     directions,
                     "node1 → node2",
                     "node2 → node1",
@@ -255,75 +272,99 @@ fn describe(fault: Fault) -> String {
                 )
             )
         }
-        Fault::CutThird {
+        Fault::CutQuorum {
             nodes, directions, ..
         } => {
-            let who = ["node1", "node2", "both nodes"][usize::from(nodes.clamp(1, 3)) - 1];
+            let affected = ["node1", "node2", "both nodes"][usize::from(nodes.clamp(1, 3)) - 1];
             format!(
-                "{who} cut off from the third machine, {}",
-                arrow(directions, "to it", "from it", "both directions")
+                "{affected} cut off from the quorum host, {}",
+                describe_direction(directions, "outbound", "inbound", "both directions")
             )
         }
-        Fault::Flap { .. } => "the networks begin to flap".into(),
-        Fault::Storm {
-            loss, double, slow, ..
-        } => format!("packets lost {loss} ‰, doubled {double} ‰, late by up to {slow} ms"),
+        Fault::Flap { .. } => "the networks start flapping".into(),
+        Fault::PacketFaults {
+            loss,
+            duplication,
+            max_delay,
+            ..
+        } => format!(
+            "packets lost {loss} ‰, duplicated {duplication} ‰, delayed by up to {max_delay} ms"
+        ),
         Fault::Pause {
             node,
             process: Some(process),
             length,
         } => {
             format!(
-                "{} of {} stands still for {length} ms",
-                word(process),
-                name(node)
+                "{} of {} is paused for {length} ms",
+                process_name(process),
+                node_name(node)
             )
         }
         Fault::Pause {
             node,
             process: None,
             length,
-        } => format!("{} stands still for {length} ms", name(node)),
-        Fault::PauseThird { length } => format!("the third machine stands still for {length} ms"),
-        Fault::Kill { node, process } => format!("{} of {} is killed", word(process), name(node)),
-        Fault::KillBoth { node } => format!("daemon and engine of {} are killed", name(node)),
-        Fault::Off {
+        } => format!("{} is paused for {length} ms", node_name(node)),
+        Fault::PauseWitness { length } => format!("the quorum host is paused for {length} ms"),
+        Fault::Kill { node, process } => {
+            format!("{} of {} is killed", process_name(process), node_name(node))
+        }
+        Fault::KillDaemonAndEngine { node } => {
+            format!("daemon and engine of {} are killed", node_name(node))
+        }
+        Fault::PowerOff {
             node,
-            put_back: true,
+            roll_back: true,
             ..
         } => format!(
-            "{} loses its power, and its disk is put back in time",
-            name(node)
+            "{} loses power, and its disk is rolled back",
+            node_name(node)
         ),
-        Fault::Off {
-            node, loses: true, ..
-        } => format!("{} loses its power and what was not flushed", name(node)),
-        Fault::Off { node, .. } => format!("{} goes down, everything flushed", name(node)),
-        Fault::BothOff { .. } => "both nodes lose their power and what was not flushed".into(),
-        Fault::Snapshot { node } => format!("a snapshot of {}'s disk is taken", name(node)),
-        Fault::DieAtRecord { node, .. } => {
-            format!("{} will lose its power when it records next", name(node))
+        Fault::PowerOff {
+            node,
+            loses_unflushed: true,
+            ..
+        } => format!("{} loses power and its unflushed data", node_name(node)),
+        Fault::PowerOff { node, .. } => {
+            format!("{} goes down with all data flushed", node_name(node))
         }
-        Fault::ThirdOff { blank: true, .. } => {
-            "the third machine is down, and its disk is lost".into()
+        Fault::PowerOffBoth { .. } => "both nodes lose power and their unflushed data".into(),
+        Fault::Snapshot { node } => format!("a snapshot of {}'s disk is taken", node_name(node)),
+        Fault::CrashAtRecord { node, .. } => {
+            format!(
+                "{} will lose power at its next state record",
+                node_name(node)
+            )
         }
-        Fault::ThirdOff { .. } => "the third machine is down".into(),
+        Fault::QuorumHostOff { blank: true, .. } => {
+            "the quorum host is down and has lost its disk".into()
+        }
+        Fault::QuorumHostOff { .. } => "the quorum host is down".into(),
         Fault::Clock { node, rate, jump } => format!(
             "the clock of {} runs at {rate} ‰ and jumps {jump} ms ahead",
-            name(node)
+            node_name(node)
         ),
-        Fault::AppFails { node } => format!("the application of {} ends", name(node)),
+        Fault::AppFails { node } => format!("the application of {} exits", node_name(node)),
         Fault::AppHangs { node } => {
-            format!("the application of {} will not stop when asked", name(node))
+            format!(
+                "the application of {} will ignore stop requests",
+                node_name(node)
+            )
         }
-        Fault::Check { node, wants, .. } => {
-            format!("a check on {} fails and wants {wants:?}", name(node))
+        Fault::Check {
+            node, on_failure, ..
+        } => {
+            format!(
+                "a check on {} fails with action {on_failure:?}",
+                node_name(node)
+            )
         }
-        Fault::Order { .. } | Fault::StopAll => "an operator's order".into(),
+        Fault::Operator { .. } | Fault::StopAll => "an operator command".into(),
     }
 }
 
-fn word(process: Proc) -> &'static str {
+fn process_name(process: Proc) -> &'static str {
     match process {
         Proc::Daemon => "the daemon",
         Proc::Engine => "the engine",

@@ -1,11 +1,11 @@
 //! The fence agent and the power switch behind it. The agent may fail or be slow, and the fenced
 //! node may boot again before the agent exits.
 
-use super::log::name;
-use super::queue::{Happening, Ms, Proc};
+use super::log::node_name;
+use super::queue::{Ms, Proc, SimEvent};
 use super::world::World;
 use cluster::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
-use cluster::quorum::{AskEvent, LeadRequest};
+use cluster::quorum::{ArbitrationEvent, LeadRequest};
 use std::time::Duration;
 
 const DELAY: Duration = Duration::from_millis(300);
@@ -26,22 +26,25 @@ impl World {
         request.with_fencing(delay, since_contact)
     }
 
-    pub(super) fn poll_fence(&mut self, node: usize, asker: Proc, mut query: FenceQuery) {
+    pub(super) fn poll_fence(&mut self, node: usize, requester: Proc, mut query: FenceQuery) {
         if self.bad.reuses_fence_result {
             query.since_contact = Duration::MAX;
         }
         let host = &self.hosts[node];
         match fence::next_step(host.fence, query, host.clock.moment(self.now)) {
-            FenceStep::Fenced if asker == Proc::Daemon => self.step_ask(node, AskEvent::Fenced),
-            FenceStep::Fenced => self.engine_asks(node, AskEvent::Fenced),
+            FenceStep::Fenced if requester == Proc::Daemon => {
+                self.step_arbitration(node, ArbitrationEvent::Fenced)
+            }
+            FenceStep::Fenced => self.step_engine_arbitration(node, ArbitrationEvent::Fenced),
             FenceStep::Run => self.start_agent(node),
             FenceStep::Wait => {}
         }
     }
 
     fn start_agent(&mut self, node: usize) {
-        self.log
-            .story(self.now, name(node), || "starts the fence agent".into());
+        self.log.info(self.now, node_name(node), || {
+            "starts the fence agent".into()
+        });
         let host = &mut self.hosts[node];
         let (started, boot) = (host.clock.moment(self.now), host.boot);
         host.fence = Some(Attempt {
@@ -55,12 +58,12 @@ impl World {
         // A command that was sent takes effect even if its sender fails or loses power.
         if (succeeds || self.rng.one_in(3)) && !self.bad.fence_agent_lies {
             self.queue
-                .push(switched, Happening::PowerSwitch { node: 1 - node });
+                .push(switched, SimEvent::PowerSwitch { node: 1 - node });
         }
         let exits = switched + self.agent_latency();
         self.queue.push(
             exits,
-            Happening::AgentExits {
+            SimEvent::AgentExits {
                 node,
                 boot,
                 started,
@@ -70,15 +73,16 @@ impl World {
     }
 
     fn agent_latency(&mut self) -> Ms {
-        let most = self.rng.pick(&[50, 50, 200, 900]);
-        1 + self.rng.below(most)
+        let max_latency = self.rng.pick(&[50, 50, 200, 900]);
+        1 + self.rng.below(max_latency)
     }
 
     pub(super) fn switch_power(&mut self, node: usize) {
-        self.log.story(self.now, name(node), || "is fenced".into());
+        self.log
+            .info(self.now, node_name(node), || "is fenced".into());
         self.power_off(node, true, false);
-        let back = self.now + 20 + self.rng.below(1000);
-        self.queue.push(back, Happening::Boot { node });
+        let boots_at = self.now + 20 + self.rng.below(1000);
+        self.queue.push(boots_at, SimEvent::Boot { node });
     }
 
     pub(super) fn agent_exits(
@@ -99,7 +103,8 @@ impl World {
             AttemptState::Failed { ended }
         };
         host.fence = Some(Attempt { started, state });
-        self.log
-            .story(self.now, name(node), || format!("fence agent: {state:?}"));
+        self.log.info(self.now, node_name(node), || {
+            format!("fence agent: {state:?}")
+        });
     }
 }

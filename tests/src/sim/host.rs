@@ -1,4 +1,4 @@
-//! One machine: its clock, its disk, and the processes on it.
+//! A simulated machine with its clock, disk and processes.
 
 use super::daemon::Daemon;
 use super::engine::Engine;
@@ -9,17 +9,17 @@ use cluster::replica::Identity;
 use cluster::replica::Replica;
 use std::time::Duration;
 
-/// Operations as a set: the bit of each one. There are never more than this many in one history.
+/// A set of operations, with one bit for each. A history never has more operations than fit.
 pub(super) type Ops = u128;
-/// Most operations of a history.
-pub(super) const MOST_OPS: u32 = 120;
+/// The maximum number of operations in a history.
+pub(super) const MAX_OPS: u32 = 120;
 
-/// A clock that drifts and jumps ahead; it never goes back.
+/// A monotonic clock that can drift and jump forward.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
     base: u64,
     since: Ms,
-    /// Microseconds that it counts in a millisecond.
+    /// The number of microseconds that it advances per millisecond of simulated time.
     pub rate: u64,
 }
 
@@ -40,44 +40,44 @@ impl Clock {
         Duration::from_micros(self.micros(now))
     }
 
-    /// Goes at another rate from now on, and `jump` ms ahead at once.
-    pub fn change(&mut self, now: Ms, rate: u64, jump: Ms) {
+    /// Changes the rate and jumps forward by `jump` milliseconds.
+    pub fn set_rate(&mut self, now: Ms, rate: u64, jump: Ms) {
         self.base = self.micros(now) + jump * 1000;
         self.since = now;
         self.rate = rate;
     }
 
-    /// World time that passes while it counts `span`.
-    pub fn world(&self, span: Duration) -> Ms {
+    /// Returns the simulated time that passes while this clock advances by `span`.
+    pub fn to_sim_time(&self, span: Duration) -> Ms {
         (span.as_micros() as u64 / self.rate).max(1)
     }
 }
 
-/// The replicated directory: what is in it, and what of that a power cut leaves.
+/// The operations in the replicated directory, and those of them that survive a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Data {
-    pub has: Ops,
+    pub applied: Ops,
     pub stable: Ops,
 }
 
 impl Data {
     pub fn flush(&mut self) {
-        self.stable = self.has;
+        self.stable = self.applied;
     }
 }
 
-/// What a disk keeps. The record of the replica is always stored synchronously.
+/// The content of a disk. The replica's identity is always stored synchronously.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     /// Changed only by the engine's own transitions.
     pub identity: Option<Identity>,
     /// The daemon's summary of `identity`.
     pub replica: Replica,
-    /// The latest one that began; both nodes have the same number.
+    /// The number of the latest session, which is the same on both nodes.
     pub session: u32,
     pub data: Data,
-    /// The operator wants the module started here.
-    pub wanted: bool,
+    /// True if the operator has started the module on this node.
+    pub started: bool,
     pub failover: bool,
 }
 
@@ -93,16 +93,16 @@ pub(super) enum AppState {
 pub(super) struct App {
     pub run: u32,
     pub state: AppState,
-    /// Does not stop when asked.
+    /// True if the application ignores stop requests.
     pub hangs: bool,
 }
 
-/// Dies at its next record.
+/// The point at which the host loses power during its next state record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DieAt {
-    /// What was to be recorded is lost.
+pub(super) enum CrashPoint {
+    /// Before the write, so the record is lost.
     Before,
-    /// It is recorded, and nothing comes of it.
+    /// After the write, but before any action that depends on it.
     After,
 }
 
@@ -112,20 +112,20 @@ pub(super) struct Host {
     pub boot: u32,
     pub clock: Clock,
     pub disk: Disk,
-    /// What the disk may be put back to.
+    /// The snapshot to which the disk can be rolled back.
     pub snapshot: Option<(Option<Identity>, u32, Data)>,
     pub daemon: Option<Daemon>,
     pub engine: Option<Engine>,
     pub app: App,
-    /// Counts starts, per process.
+    /// Counts process starts, to give each run a unique ID.
     pub runs: u32,
-    /// Of the engine that was started last.
+    /// The run ID of the most recently started engine.
     pub engine_run: u32,
-    /// Until when daemon, engine, application stand still.
-    pub paused: [Ms; 3],
-    pub die: Option<DieAt>,
-    /// The disk was put back: its own record cannot tell.
-    pub doubtful: bool,
+    /// The times until which the daemon, the engine and the application are paused.
+    pub paused_until: [Ms; 3],
+    pub crash_point: Option<CrashPoint>,
+    /// True if the disk was rolled back, which its own records cannot reveal.
+    pub rolled_back: bool,
     pub addresses: bool,
     /// The latest run of the fence agent in this boot.
     pub fence: Option<Attempt>,
@@ -151,9 +151,9 @@ impl Host {
             },
             runs: 0,
             engine_run: 0,
-            paused: [0; 3],
-            die: None,
-            doubtful: false,
+            paused_until: [0; 3],
+            crash_point: None,
+            rolled_back: false,
             addresses: false,
             fence: None,
         }
@@ -165,7 +165,7 @@ impl Host {
 
     /// Derives the summary from the identity. `durable` is true for `ack = "disk"`.
     pub fn summarize(&mut self, durable: bool) {
-        let summary = |identity| Replica::of(identity, &self.boot_id(), durable);
+        let summary = |identity| Replica::from_identity(identity, &self.boot_id(), durable);
         self.disk.replica = self.disk.identity.as_ref().map(summary).unwrap_or_default();
     }
 

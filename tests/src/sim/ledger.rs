@@ -1,73 +1,76 @@
-//! The judge: knows what was acknowledged, which disks physically hold it, and what may be missing. It looks at the data
-//! and at power, never at what the code under test believes.
+//! The simulator's checker. It tracks which operations were acknowledged, which disks physically
+//! hold them, and which may legitimately be missing. It observes only data and power, never the
+//! state of the code under test.
 //!
-//! A copy of an operation counts while its node is the one that went on, or got in sync with that one. A power cut takes
-//! everything that was not fsynced from what counts, whether it survived by luck or not; a disk that is put back takes
-//! what was not on it then. Once no copy counts, the operation may be missing.
+//! A copy of an operation is valid while its node is the one that continued, or is in sync with
+//! that node. A power cut invalidates every copy that was not fsynced, even if it happens to
+//! survive. A disk rollback invalidates the copies that were not in the snapshot. An operation may
+//! be missing once it has no valid copy.
 
 use super::host::{Data, Ops};
 
-/// What was broken.
+/// A guarantee that a history has violated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Rule {
-    /// An acknowledged operation is not in the winning history.
+    /// An acknowledged operation is not in the surviving history.
     Lost,
-    /// Two nodes acknowledge in histories that part.
-    TwoHistories,
-    /// A node began to serve without what was acknowledged.
+    /// Two nodes acknowledged operations in diverging histories (split brain).
+    SplitBrain,
+    /// A node started serving without all acknowledged operations.
     Stale,
-    /// A node began to serve half a copy.
-    HalfCopy,
-    /// Changes that lost were not kept aside.
-    NotKept,
-    /// In sync, and not equal.
+    /// A node started serving an inconsistent copy.
+    Inconsistent,
+    /// Overwritten changes were not saved as a conflict copy.
+    NoConflictCopy,
+    /// The nodes are in sync but their data differs.
     NotEqual,
-    /// It did not become ready.
+    /// The cluster did not recover in time.
     NotReady,
-    /// It waits for an operator without need.
+    /// The cluster waits for an operator unnecessarily.
     NeedlessOperator,
 }
 
-/// What is known of everything that was acknowledged.
+/// The state of all acknowledged operations.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
     pub acknowledged: Ops,
     pub fsynced: Ops,
-    /// May be missing: destroyed, or an operator accepted it, or resolved by rule and kept.
+    /// The operations that may be missing, because all copies were destroyed, an operator accepted
+    /// the loss, or a split brain was resolved by rule and they are in a conflict copy.
     pub excused: Ops,
-    /// Lost by rule and kept in a tree aside.
-    pub kept: Ops,
-    /// Copies that count, per node.
-    good: [Ops; 2],
-    counted: [bool; 2],
-    /// Applied, and no power cut since, per node.
-    solid: [Ops; 2],
-    /// An operator went on without this node.
+    /// The operations that were saved in a conflict copy when a split brain was resolved.
+    pub in_conflict_copy: Ops,
+    /// The valid copies on each node.
+    valid_copies: [Ops; 2],
+    is_current: [bool; 2],
+    /// For each node, the operations applied since its last power cut.
+    applied_since_boot: [Ops; 2],
+    /// For each node, whether an operator has continued without it.
     abandoned: [bool; 2],
-    /// The copy is being overwritten.
+    /// For each node, whether its copy is being overwritten by a resync.
     pub torn: [bool; 2],
 }
 
 impl Ledger {
-    /// What has to be in any history that is acknowledged in.
+    /// Returns the operations that every history in which writes are acknowledged must contain.
     pub fn required(&self) -> Ops {
         self.acknowledged & !self.excused
     }
 
-    /// A node has this operation now.
-    pub fn applied(&mut self, node: usize, op: u32) {
-        self.solid[node] |= 1 << op;
+    /// Records that `node` has applied `op`.
+    pub fn record_applied(&mut self, node: usize, op: u32) {
+        self.applied_since_boot[node] |= 1 << op;
     }
 
-    /// The application was told that `op` is done. `parted`: nothing prevents two histories, and the nodes do not hear
-    /// each other.
+    /// Records that `op` was acknowledged to the application, and returns any violation.
+    /// `may_diverge` is true if the nodes are partitioned and nothing prevents a split brain.
     pub fn acknowledge(
         &mut self,
         node: usize,
         op: u32,
         fsynced: bool,
         data: [Data; 2],
-        parted: bool,
+        may_diverge: bool,
     ) -> Option<(Rule, Ops)> {
         let bit: Ops = 1 << op;
         self.acknowledged |= bit;
@@ -78,104 +81,112 @@ impl Ledger {
             self.excused |= bit;
             return None;
         }
-        for (at, data) in data.iter().enumerate() {
-            if self.counted[at] || at == node {
-                let there = if fsynced {
+        for (index, data) in data.iter().enumerate() {
+            if self.is_current[index] || index == node {
+                let present = if fsynced {
                     data.stable
                 } else {
-                    data.has & self.solid[at]
+                    data.applied & self.applied_since_boot[index]
                 };
-                self.good[at] |= bit & there;
+                self.valid_copies[index] |= bit & present;
             }
         }
-        let missing = self.required() & !data[node].has;
-        // A late reply to what the other node had before it went on is true.
-        let there = data[1 - node].has & bit != 0;
-        (missing != 0 && !there && !parted).then_some((Rule::TwoHistories, missing))
+        let missing = self.required() & !data[node].applied;
+        // A late acknowledgement is valid if the peer received the operation before it took over.
+        let present = data[1 - node].applied & bit != 0;
+        (missing != 0 && !present && !may_diverge).then_some((Rule::SplitBrain, missing))
     }
 
-    /// The node goes on alone from here: only its copies count.
-    pub fn begins(&mut self, node: usize, has: Ops, parted: bool) -> Option<(Rule, Ops)> {
+    /// Records that `node` starts a degraded generation, so that only its copies are valid. Returns
+    /// any violation.
+    pub fn begin_generation(
+        &mut self,
+        node: usize,
+        has: Ops,
+        may_diverge: bool,
+    ) -> Option<(Rule, Ops)> {
         let missing = self.required() & !has;
         let torn = self.torn[node];
-        self.counted = [false; 2];
-        self.counted[node] = true;
-        // Where histories may part, what only the other one has still counts.
-        self.good[1 - node] &= if parted { missing } else { 0 };
-        self.good[node] = has & self.acknowledged;
+        self.is_current = [false; 2];
+        self.is_current[node] = true;
+        // If histories may diverge, the operations that only the peer has remain valid there.
+        self.valid_copies[1 - node] &= if may_diverge { missing } else { 0 };
+        self.valid_copies[node] = has & self.acknowledged;
         self.torn[node] = false;
         if self.abandoned[node] {
             return None;
         }
         if torn {
-            return Some((Rule::HalfCopy, missing));
+            return Some((Rule::Inconsistent, missing));
         }
-        (missing != 0 && !parted).then_some((Rule::Stale, missing))
+        (missing != 0 && !may_diverge).then_some((Rule::Stale, missing))
     }
 
-    /// The operator goes on with what this node has.
-    pub fn accepted(&mut self, node: usize, has: Ops) {
+    /// Records that the operator has accepted this node's data.
+    pub fn accept_loss(&mut self, node: usize, has: Ops) {
         self.excused |= self.acknowledged & !has;
         self.abandoned = [false; 2];
         self.abandoned[1 - node] = true;
         self.torn[node] = false;
     }
 
-    /// The node's disk was put back in time, and nobody could tell it so.
-    pub fn unnoticed(&mut self, node: usize, has: Ops) {
-        self.accepted(node, has);
+    /// Records that the node's disk was rolled back and that nothing could detect it.
+    pub fn excuse_undetected_rollback(&mut self, node: usize, has: Ops) {
+        self.accept_loss(node, has);
     }
 
-    /// A copy is being overwritten by the other node's. `keeps`: what only it has is put aside.
-    pub fn overwritten(
+    /// Records that the node's copy is being overwritten with the peer's, and returns any
+    /// violation. `saves_conflict_copy` is true if the changes that only this node has are saved.
+    pub fn begin_overwrite(
         &mut self,
         node: usize,
         old: Ops,
         new: Ops,
-        keeps: bool,
+        saves_conflict_copy: bool,
     ) -> Option<(Rule, Ops)> {
-        self.counted[node] = false;
-        self.good[node] = 0;
+        self.is_current[node] = false;
+        self.valid_copies[node] = 0;
         self.torn[node] = true;
-        let gone = self.required() & old & !new;
-        if keeps {
-            self.kept |= gone;
-            self.excused |= gone;
+        let discarded = self.required() & old & !new;
+        if saves_conflict_copy {
+            self.in_conflict_copy |= discarded;
+            self.excused |= discarded;
             return None;
         }
-        (gone != 0).then_some((Rule::NotKept, gone))
+        (discarded != 0).then_some((Rule::NoConflictCopy, discarded))
     }
 
-    /// It has everything of the other node, and that is still there.
-    pub fn in_sync(&mut self, node: usize, data: [Data; 2]) -> Option<(Rule, Ops)> {
-        self.counted[node] = true;
+    /// Records that `node` is in sync with its peer, and checks that it has all required
+    /// operations.
+    pub fn record_in_sync(&mut self, node: usize, data: [Data; 2]) -> Option<(Rule, Ops)> {
+        self.is_current[node] = true;
         self.torn[node] = false;
         self.abandoned[node] = false;
-        self.solid[node] = data[node].has;
-        self.good[node] = data[node].has & self.acknowledged;
-        let missing = self.required() & !data[node].has;
+        self.applied_since_boot[node] = data[node].applied;
+        self.valid_copies[node] = data[node].applied & self.acknowledged;
+        let missing = self.required() & !data[node].applied;
         (missing != 0).then_some((Rule::NotEqual, missing))
     }
 
-    /// The power went: only what was fsynced still counts, and only if it is there.
-    pub fn power_cut(&mut self, node: usize, left: Ops) {
-        self.good[node] &= self.fsynced & left;
-        self.solid[node] = 0;
-        self.destroyed();
+    /// Records a power cut. Only fsynced operations that are still on the disk remain valid.
+    pub fn power_cut(&mut self, node: usize, surviving: Ops) {
+        self.valid_copies[node] &= self.fsynced & surviving;
+        self.applied_since_boot[node] = 0;
+        self.excuse_destroyed();
     }
 
-    /// The disk was put back.
-    pub fn put_back(&mut self, node: usize, left: Ops) {
-        self.good[node] &= left;
-        self.destroyed();
+    /// Records a rollback of the node's disk.
+    pub fn roll_back(&mut self, node: usize, surviving: Ops) {
+        self.valid_copies[node] &= surviving;
+        self.excuse_destroyed();
     }
 
-    fn destroyed(&mut self) {
-        self.excused |= self.acknowledged & !(self.good[0] | self.good[1]);
+    fn excuse_destroyed(&mut self) {
+        self.excused |= self.acknowledged & !(self.valid_copies[0] | self.valid_copies[1]);
     }
 }
 
-/// Each rule has something that it must find.
+/// Controls that show that each rule detects its violation.
 #[cfg(test)]
 mod controls {
     use super::*;
@@ -183,83 +194,103 @@ mod controls {
     fn data(first: Ops, second: Ops) -> [Data; 2] {
         [
             Data {
-                has: first,
+                applied: first,
                 stable: first,
             },
             Data {
-                has: second,
+                applied: second,
                 stable: second,
             },
         ]
     }
 
-    /// Node 0 leads, node 1 is in sync, operation 0 is on both.
+    /// Returns a ledger in which node 0 is primary, node 1 is in sync, and both have operation 0.
     fn pair() -> Ledger {
         let mut ledger = Ledger::default();
-        assert_eq!(ledger.begins(0, 0, false), None);
-        assert_eq!(ledger.in_sync(1, data(0, 0)), None);
+        assert_eq!(ledger.begin_generation(0, 0, false), None);
+        assert_eq!(ledger.record_in_sync(1, data(0, 0)), None);
         for node in 0..2 {
-            ledger.applied(node, 0);
+            ledger.record_applied(node, 0);
         }
         assert_eq!(ledger.acknowledge(0, 0, false, data(1, 1), false), None);
         ledger
     }
 
     #[test]
-    fn starting_without_what_was_acknowledged_is_found() {
-        assert_eq!(pair().begins(1, 0, false), Some((Rule::Stale, 1)));
-        assert_eq!(pair().begins(1, 1, false), None);
+    fn stale_start_is_detected() {
+        assert_eq!(pair().begin_generation(1, 0, false), Some((Rule::Stale, 1)));
+        assert_eq!(pair().begin_generation(1, 1, false), None);
     }
 
     #[test]
-    fn half_a_copy_that_serves_is_found() {
+    fn serving_inconsistent_copy_is_detected() {
         let mut ledger = pair();
-        assert_eq!(ledger.overwritten(1, 1, 1, false), None);
-        assert_eq!(ledger.begins(1, 1, false), Some((Rule::HalfCopy, 0)));
-    }
-
-    #[test]
-    fn histories_that_part_are_found() {
-        let mut ledger = pair();
-        assert_eq!(ledger.begins(1, 1, false), None);
-        assert_eq!(ledger.acknowledge(1, 1, false, data(1, 3), false), None);
+        assert_eq!(ledger.begin_overwrite(1, 1, 1, false), None);
         assert_eq!(
-            ledger.acknowledge(0, 2, false, data(5, 3), false),
-            Some((Rule::TwoHistories, 2))
+            ledger.begin_generation(1, 1, false),
+            Some((Rule::Inconsistent, 0))
         );
     }
 
     #[test]
-    fn what_is_thrown_away_is_found_unless_it_is_kept() {
-        assert_eq!(pair().overwritten(1, 1, 0, false), Some((Rule::NotKept, 1)));
+    fn split_brain_is_detected() {
         let mut ledger = pair();
-        assert_eq!(ledger.overwritten(1, 1, 0, true), None);
-        assert_eq!((ledger.kept, ledger.required()), (1, 0));
+        assert_eq!(ledger.begin_generation(1, 1, false), None);
+        assert_eq!(ledger.acknowledge(1, 1, false, data(1, 3), false), None);
+        assert_eq!(
+            ledger.acknowledge(0, 2, false, data(5, 3), false),
+            Some((Rule::SplitBrain, 2))
+        );
     }
 
     #[test]
-    fn a_pair_in_sync_that_lacks_something_is_found() {
-        assert_eq!(pair().in_sync(1, data(1, 0)), Some((Rule::NotEqual, 1)));
+    fn overwrite_without_conflict_copy_is_detected() {
+        assert_eq!(
+            pair().begin_overwrite(1, 1, 0, false),
+            Some((Rule::NoConflictCopy, 1))
+        );
+        let mut ledger = pair();
+        assert_eq!(ledger.begin_overwrite(1, 1, 0, true), None);
+        assert_eq!((ledger.in_conflict_copy, ledger.required()), (1, 0));
     }
 
     #[test]
-    fn one_power_cut_excuses_nothing_and_two_excuse_what_was_not_fsynced() {
+    fn incomplete_in_sync_copy_is_detected() {
+        assert_eq!(
+            pair().record_in_sync(1, data(1, 0)),
+            Some((Rule::NotEqual, 1))
+        );
+    }
+
+    #[test]
+    fn only_double_power_cut_excuses_unflushed_writes() {
         let mut ledger = pair();
         assert_eq!(ledger.acknowledge(0, 1, true, data(3, 3), false), None);
         ledger.power_cut(0, 2);
         assert_eq!(ledger.required(), 3);
         ledger.power_cut(1, 2);
-        assert_eq!(ledger.required(), 2, "what was fsynced is never excused");
-        ledger.put_back(0, 0);
-        assert_eq!(ledger.required(), 2, "the other one has it");
-        ledger.put_back(1, 0);
+        assert_eq!(
+            ledger.required(),
+            2,
+            "an fsynced operation must not be excused by a power cut"
+        );
+        ledger.roll_back(0, 0);
+        assert_eq!(
+            ledger.required(),
+            2,
+            "the other node still has the operation"
+        );
+        ledger.roll_back(1, 0);
         assert_eq!(ledger.required(), 0);
     }
 
     #[test]
-    fn an_operators_word_excuses_what_the_other_node_has() {
+    fn accept_override_excuses_peer_only_writes() {
         let mut ledger = pair();
-        ledger.accepted(1, 0);
-        assert_eq!((ledger.required(), ledger.begins(1, 0, false)), (0, None));
+        ledger.accept_loss(1, 0);
+        assert_eq!(
+            (ledger.required(), ledger.begin_generation(1, 0, false)),
+            (0, None)
+        );
     }
 }

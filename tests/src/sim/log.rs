@@ -1,45 +1,51 @@
-//! What is written down of a history: nothing while thousands are tried, a story when one is told again.
+//! The log of a history. It is disabled while thousands of histories run, and enabled when one is
+//! replayed.
 
 use super::queue::Ms;
 
-/// How much is written.
+/// The level of detail of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Tell {
-    /// Nothing.
+pub enum Verbosity {
+    /// No logging.
     #[default]
-    Nothing,
+    Off,
     /// Faults, states and reasons.
-    Story,
-    /// Records, acknowledgements and questions as well.
-    Everything,
+    Summary,
+    /// Also state records, acknowledgements and arbitration requests.
+    Detail,
 }
 
-/// The lines.
+/// The collected log lines.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
-    pub tell: Tell,
+    pub verbosity: Verbosity,
     pub lines: Vec<String>,
-    /// Times are told from here.
-    pub zero: Ms,
+    /// The time to which timestamps are relative.
+    pub epoch: Ms,
 }
 
 impl Log {
-    pub fn story(&mut self, now: Ms, who: &str, what: impl FnOnce() -> String) {
-        if self.tell != Tell::Nothing {
-            let now = now - self.zero;
-            let line = format!("{:>4}.{:03}  {who:<8} {}", now / 1000, now % 1000, what());
+    pub fn info(&mut self, now: Ms, source: &str, message: impl FnOnce() -> String) {
+        if self.verbosity != Verbosity::Off {
+            let now = now - self.epoch;
+            let line = format!(
+                "{:>4}.{:03}  {source:<8} {}",
+                now / 1000,
+                now % 1000,
+                message()
+            );
             self.lines.push(line);
         }
     }
 
-    pub fn detail(&mut self, now: Ms, who: &str, what: impl FnOnce() -> String) {
-        if self.tell == Tell::Everything {
-            self.story(now, who, || format!("· {}", what()));
+    pub fn detail(&mut self, now: Ms, source: &str, message: impl FnOnce() -> String) {
+        if self.verbosity == Verbosity::Detail {
+            self.info(now, source, || format!("· {}", message()));
         }
     }
 }
 
-/// For lines.
-pub(super) fn name(node: usize) -> &'static str {
+/// Returns the name of a machine for log lines.
+pub(super) fn node_name(node: usize) -> &'static str {
     ["node1", "node2", "witness"][node]
 }

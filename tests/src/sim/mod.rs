@@ -1,14 +1,16 @@
-//! A cluster in virtual time: the pure decisions of `cluster` between modelled engines, disks, networks and clocks, with
-//! everything that goes wrong chosen by a seed. What is modelled and what is not: `docs/simulation.md`.
+//! A deterministic cluster simulator. It runs the pure decision code of `cluster` in virtual time
+//! with modelled engines, disks, networks and clocks, and injects faults chosen by a seed.
+//! `docs/simulation.md` describes what is modelled.
 //!
-//! - [`Plan`]: what goes wrong and when; [`Simulator`]: plays it and judges;
-//! - `world`, `queue`: virtual time; `net`, `host`, `third`: machines and links;
-//! - `daemon`: the shell around the cores; `engine`: the modelled engine; `app`: the application;
-//! - `ledger`, `operator`: the judges; [`bad`]: what they must catch.
+//! - [`Plan`]: the faults and their times; [`Simulator`]: runs a plan and checks the result;
+//! - `world`, `queue`: virtual time; `net`, `host`, `third`: links and machines;
+//! - `daemon`: the shell around the decision code; `engine`: the modelled engine; `app`: the
+//!   application;
+//! - `ledger`, `operator`: the checkers; [`defects`]: deliberate defects that they must detect.
 
 mod app;
-pub mod bad;
 mod daemon;
+pub mod defects;
 mod engine;
 mod faults;
 mod fence;
@@ -20,15 +22,15 @@ mod operator;
 mod plan;
 mod play;
 mod queue;
-mod story;
-mod third;
+mod quorum_host;
+mod transcript;
 mod world;
 
-pub use bad::Bad;
+pub use defects::Defects;
 pub use ledger::Rule;
-pub use log::Tell;
+pub use log::Verbosity;
 pub use plan::{Fault, Plan};
 pub use play::{Outcome, Simulator};
 pub use queue::{Ms, Proc};
-pub use story::Story;
+pub use transcript::Transcript;
 pub use world::Failure;

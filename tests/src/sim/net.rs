@@ -1,12 +1,13 @@
-//! Networks that lose, double, delay, reorder and are cut in one direction or both.
+//! Simulated networks that drop, duplicate, delay and reorder packets, and can be cut in one or
+//! both directions.
 
-use super::queue::{Body, Happening, Ms, Packet, THIRD};
+use super::queue::{Body, Ms, Packet, QUORUM_HOST, SimEvent};
 use super::world::World;
 
-/// Most networks between the nodes in a history.
+/// The maximum number of networks between the nodes.
 pub(super) const NETWORKS: usize = 2;
 
-/// What one direction of a link does.
+/// The bits that select the directions of a link.
 pub(super) const TO_SECOND: u8 = 1;
 pub(super) const TO_FIRST: u8 = 2;
 pub(super) const BOTH: u8 = TO_SECOND | TO_FIRST;
@@ -15,18 +16,18 @@ pub(super) const BOTH: u8 = TO_SECOND | TO_FIRST;
 #[derive(Clone, Debug)]
 pub(super) struct Net {
     pub networks: usize,
-    /// Directions that are cut, per network.
+    /// The cut directions of each network.
     pub cut: [u8; NETWORKS],
-    /// Directions to (1) and from (2) the third machine that are cut, per node.
-    pub third_cut: [u8; 2],
-    /// Of 1000 packets.
+    /// For each node, the cut directions to (1) and from (2) the quorum host.
+    pub quorum_cut: [u8; 2],
+    /// The packet loss rate, per thousand.
     pub loss: u64,
-    pub double: u64,
-    /// Some packets take so much longer.
-    pub slow: Ms,
-    /// Counts faults, so that the end of an old one does not end a new one.
-    pub change: u32,
-    pub calm_change: u32,
+    pub duplication: u64,
+    /// The maximum extra delay of a packet.
+    pub max_delay: Ms,
+    /// Counts link faults, so that the end of an old fault does not end a newer one.
+    pub link_fault_id: u32,
+    pub packet_fault_id: u32,
 }
 
 impl Net {
@@ -34,42 +35,42 @@ impl Net {
         Net {
             networks,
             cut: [0; NETWORKS],
-            third_cut: [0; 2],
+            quorum_cut: [0; 2],
             loss: 0,
-            double: 0,
-            slow: 0,
-            change: 0,
-            calm_change: 0,
+            duplication: 0,
+            max_delay: 0,
+            link_fault_id: 0,
+            packet_fault_id: 0,
         }
     }
 
     pub fn heal(&mut self) {
-        self.change += 1;
-        self.calm_change += 1;
-        (self.cut, self.third_cut) = ([0; NETWORKS], [0; 2]);
-        (self.loss, self.double, self.slow) = (0, 0, 0);
+        self.link_fault_id += 1;
+        self.packet_fault_id += 1;
+        (self.cut, self.quorum_cut) = ([0; NETWORKS], [0; 2]);
+        (self.loss, self.duplication, self.max_delay) = (0, 0, 0);
     }
 
-    pub fn carries(&self, from: usize, to: usize, network: usize) -> bool {
+    pub fn is_link_up(&self, from: usize, to: usize, network: usize) -> bool {
         match (from, to) {
-            (THIRD, node) => self.third_cut[node] & TO_FIRST == 0,
-            (node, THIRD) => self.third_cut[node] & TO_SECOND == 0,
+            (QUORUM_HOST, node) => self.quorum_cut[node] & TO_FIRST == 0,
+            (node, QUORUM_HOST) => self.quorum_cut[node] & TO_SECOND == 0,
             (0, _) => self.cut[network] & TO_SECOND == 0,
             _ => self.cut[network] & TO_FIRST == 0,
         }
     }
 
-    /// Some network carries in both directions.
-    pub fn whole(&self) -> bool {
+    /// Returns true if at least one network works in both directions.
+    pub fn is_connected(&self) -> bool {
         self.cut[..self.networks].contains(&0)
     }
 }
 
 impl World {
-    /// Sends; what the network does to it is decided here and when it arrives.
+    /// Sends a packet. Faults are applied here and again on arrival.
     pub(super) fn send(&mut self, from: usize, to: usize, network: usize, body: Body) {
         if from < 2 && !self.hosts[from].up
-            || !self.net.carries(from, to, network) && !matches!(body, Body::Stream { .. })
+            || !self.net.is_link_up(from, to, network) && !matches!(body, Body::Stream { .. })
         {
             return;
         }
@@ -78,13 +79,13 @@ impl World {
         if !reliable && self.net.loss > 0 && self.rng.below(1000) < self.net.loss {
             return;
         }
-        if !reliable && self.net.double > 0 && self.rng.below(1000) < self.net.double {
+        if !reliable && self.net.duplication > 0 && self.rng.below(1000) < self.net.duplication {
             copies = 2;
         }
         for _ in 0..copies {
-            let mut delay = 1 + (self.rng.number() & 1);
-            if self.net.slow > 0 && self.rng.one_in(4) {
-                delay += self.rng.below(self.net.slow);
+            let mut delay = 1 + (self.rng.next_u64() & 1);
+            if self.net.max_delay > 0 && self.rng.one_in(4) {
+                delay += self.rng.below(self.net.max_delay);
             }
             let packet = Box::new(Packet {
                 from,
@@ -92,61 +93,62 @@ impl World {
                 network,
                 body: body.clone(),
             });
-            self.queue.push(self.now + delay, Happening::Packet(packet));
+            self.queue.push(self.now + delay, SimEvent::Packet(packet));
         }
     }
 
-    /// On every network: what must get through if anything does.
+    /// Sends a packet to the peer on every network, for messages that must arrive if any path
+    /// works.
     pub(super) fn send_on_all(&mut self, from: usize, body: &Body) {
         for network in 0..self.net.networks {
             self.send(from, 1 - from, network, body.clone());
         }
     }
 
-    /// A stream goes over the first network that carries both ways, as a new connection would.
+    /// Returns the first network that works in both directions, which a new connection would use.
     pub(super) fn best_network(&self) -> usize {
         (0..self.net.networks)
             .find(|&network| self.net.cut[network] == 0)
             .unwrap_or(0)
     }
 
-    pub(super) fn arrive(&mut self, packet: Box<Packet>) {
+    pub(super) fn deliver(&mut self, packet: Box<Packet>) {
         let Packet {
             from, to, network, ..
         } = *packet;
-        if !self.net.carries(from, to, network) {
+        if !self.net.is_link_up(from, to, network) {
             if let Body::Stream { session, .. } = packet.body
                 && self.has_session(from, session)
             {
-                // Sent again until the connection is given up; the order is the receiver's to restore.
-                self.queue.push(self.now + 40, Happening::Packet(packet));
+                // Retransmit until the connection is closed. The receiver restores the order.
+                self.queue.push(self.now + 40, SimEvent::Packet(packet));
             }
             return;
         }
-        if to == THIRD {
-            return self.third_hears(from, packet.body);
+        if to == QUORUM_HOST {
+            return self.deliver_to_quorum_host(from, packet.body);
         }
         if !self.hosts[to].up {
             return;
         }
         let process = match &packet.body {
-            Body::Beat(_)
-            | Body::Facts { .. }
-            | Body::FactsHeard { .. }
-            | Body::Question { .. }
-            | Body::Word { .. } => 0,
-            Body::Answer { asker, .. } | Body::Witness { asker, .. } | Body::Pong { asker, .. } => {
-                *asker as usize
-            }
+            Body::Heartbeat(_)
+            | Body::Advertisement { .. }
+            | Body::AdvertisementAck { .. }
+            | Body::ConsentRequest { .. }
+            | Body::Lease { .. } => 0,
+            Body::ConsentResponse { requester, .. }
+            | Body::WitnessReply { requester, .. }
+            | Body::Pong { requester, .. } => *requester as usize,
             _ => 1,
         };
-        let until = self.hosts[to].paused[process];
+        let until = self.hosts[to].paused_until[process];
         if self.now < until {
-            return self.queue.push(until, Happening::Packet(packet));
+            return self.queue.push(until, SimEvent::Packet(packet));
         }
         match process {
-            0 => self.daemon_hears(to, *packet),
-            _ => self.engine_hears(to, *packet),
+            0 => self.daemon_receive(to, *packet),
+            _ => self.engine_receive(to, *packet),
         }
     }
 }

@@ -1,19 +1,20 @@
-//! When the faults are over: repairs, starts, and the question whether the cluster gets ready by itself.
+//! The recovery phase of a history. It repairs all faults, acts as the operator, and checks that
+//! the cluster becomes ready.
 
 use super::host::AppState;
 use super::ledger::Rule;
-use super::log::name;
-use super::queue::{Happening, Ms};
+use super::log::node_name;
+use super::queue::{Ms, SimEvent};
 use super::world::World;
 use cluster::controller::Input;
 use cluster::failover::{Command, Event, Phase};
 
-/// Ready by itself, at the latest so long after the last repair.
-pub(super) const BOUND: Ms = 12_000;
-/// Between looks.
-const LOOK: Ms = 100;
-/// Codes that ask for an operator.
-const OPERATOR: [&str; 5] = [
+/// The time after the last repair within which the cluster must be ready.
+pub(super) const RECOVERY_TIMEOUT: Ms = 12_000;
+/// The interval between readiness checks.
+const POLL_INTERVAL: Ms = 100;
+/// The reason codes that require an operator.
+const OPERATOR_REASONS: [&str; 5] = [
     "split",
     "unusable",
     "unrelated",
@@ -22,43 +23,43 @@ const OPERATOR: [&str; 5] = [
 ];
 
 impl World {
-    /// Everything works again.
+    /// Repairs all links, machines and processes.
     pub(super) fn repair(&mut self) {
-        self.log.story(self.now, "repair", || {
-            "all links, machines and processes work again".into()
+        self.log.info(self.now, "repair", || {
+            "all links, machines and processes are restored".into()
         });
         self.net.heal();
-        self.third.up = true;
-        self.trouble = self.now;
+        self.quorum_host.up = true;
+        self.last_fault_at = self.now;
         for node in 0..2 {
             let now = self.now;
             let host = &mut self.hosts[node];
-            host.die = None;
+            host.crash_point = None;
             host.app.hangs = false;
-            host.clock.change(now, 1000, 0);
-            host.disk.wanted = true;
+            host.clock.set_rate(now, 1000, 0);
+            host.disk.started = true;
             let (up, boot) = (host.up, host.boot);
             if !up {
                 self.queue
-                    .push(self.now + 1 + self.rng.below(300), Happening::Boot { node });
+                    .push(self.now + 1 + self.rng.below(300), SimEvent::Boot { node });
             } else if self.hosts[node].daemon.is_none() {
                 self.queue
-                    .push(self.now + 1, Happening::DaemonStart { node, boot });
+                    .push(self.now + 1, SimEvent::DaemonStart { node, boot });
             }
         }
     }
 
-    /// What stands still goes on when its time has come.
+    /// Runs until all pauses have ended.
     pub(super) fn wait_for_pauses(&mut self) {
         let paused = self
             .hosts
             .iter()
-            .flat_map(|host| host.paused)
-            .chain([self.third.paused])
+            .flat_map(|host| host.paused_until)
+            .chain([self.quorum_host.paused_until])
             .max()
             .unwrap_or(0);
         self.run(self.now.max(paused));
-        self.trouble = self.now;
+        self.last_fault_at = self.now;
     }
 
     fn phase(&self, node: usize) -> Option<Phase> {
@@ -68,49 +69,50 @@ impl World {
             .map(|daemon| daemon.controller.machine().phase())
     }
 
-    /// What any operator would do without thinking.
-    fn nudge(&mut self) {
+    /// Issues the routine operator commands, none of which accepts a data loss.
+    fn issue_routine_commands(&mut self) {
         for node in 0..2 {
             if self.hosts[node].daemon.is_none() {
                 continue;
             }
-            self.drive(node, Input::Event(Event::ChecksWell));
+            self.drive(node, Input::Event(Event::ChecksPassed));
             if !self.hosts[node].disk.failover {
-                self.order(node, Command::Failover(true));
+                self.issue_command(node, Command::Failover(true));
             }
             let exhausted = self.hosts[node]
                 .daemon
                 .as_ref()
-                .is_some_and(|daemon| daemon.controller.machine().view().exhausted());
+                .is_some_and(|daemon| daemon.controller.machine().view().is_exhausted());
             if exhausted {
-                self.order(node, Command::Reset);
+                self.issue_command(node, Command::Reset);
             }
             if self.phase(node) == Some(Phase::Stopped) {
-                self.order(node, Command::Start);
+                self.issue_command(node, Command::Start);
             }
         }
     }
 
-    /// One serves in sync, the other has everything, and either may fail.
-    pub(super) fn ready(&mut self) -> bool {
+    /// Returns true if one node is serving, the other is in sync, and the pair can tolerate the
+    /// failure of either.
+    pub(super) fn is_ready(&mut self) -> bool {
         (0..2).any(|node| {
-            let leads = self.phase(node) == Some(Phase::Prim)
+            let is_primary = self.phase(node) == Some(Phase::Prim)
                 && self.hosts[node].app.state == AppState::Running;
-            let follows = self.phase(1 - node) == Some(Phase::Second);
+            let is_secondary = self.phase(1 - node) == Some(Phase::Second);
             let synced = self.hosts[1 - node]
                 .engine
                 .as_ref()
-                .is_some_and(|engine| engine.follows() && engine.in_sync());
+                .is_some_and(|engine| engine.is_secondary() && engine.in_sync());
             let accepts = self.hosts[node]
                 .engine
                 .as_ref()
-                .is_some_and(|engine| engine.accepts && !engine.errors);
+                .is_some_and(|engine| engine.accepts && !engine.fails_requests);
             let armed = self.hosts[node]
                 .daemon
                 .as_ref()
-                .is_some_and(|daemon| daemon.controller.agreeing().armed() == Some(true));
-            leads
-                && follows
+                .is_some_and(|daemon| daemon.controller.lease().is_armed() == Some(true));
+            is_primary
+                && is_secondary
                 && synced
                 && accepts
                 && armed
@@ -118,48 +120,50 @@ impl World {
         })
     }
 
-    /// Until it is ready; false: not within the bound, or broken. `operator`: ask for words only if something explains it.
-    pub(super) fn recover(&mut self, operator: bool) -> Option<Ms> {
-        let begun = self.now;
-        let mut asked = 0;
-        while self.failure.is_none() && self.now < begun + BOUND {
-            if (self.now - begun).is_multiple_of(5 * LOOK) {
-                self.nudge();
+    /// Runs until the cluster is ready and returns the time that it took. Returns `None` on a
+    /// timeout or a violation. A need for `--accept` is a violation unless `allow_operator` is
+    /// true.
+    pub(super) fn recover(&mut self, allow_operator: bool) -> Option<Ms> {
+        let started = self.now;
+        let mut stuck_polls = 0;
+        while self.failure.is_none() && self.now < started + RECOVERY_TIMEOUT {
+            if (self.now - started).is_multiple_of(5 * POLL_INTERVAL) {
+                self.issue_routine_commands();
             }
-            self.run(self.now + LOOK);
-            if self.ready() {
-                self.final_judgement();
-                return Some(self.now - begun);
+            self.run(self.now + POLL_INTERVAL);
+            if self.is_ready() {
+                self.check_final_state();
+                return Some(self.now - started);
             }
-            if let Some(node) = self.wants_operator() {
-                asked += 1;
-                if asked > 20 {
-                    if !operator {
-                        let why = self.state_words();
+            if let Some(node) = self.node_needing_operator() {
+                stuck_polls += 1;
+                if stuck_polls > 20 {
+                    if !allow_operator {
+                        let state = self.describe_state();
                         self.fail(
                             Rule::NeedlessOperator,
-                            format!("an operator is asked for without need: {why}"),
+                            format!("the cluster waits for an operator unnecessarily: {state}"),
                         );
                         return None;
                     }
-                    self.give_word(node);
-                    asked = 0;
+                    self.promote_with_accept(node);
+                    stuck_polls = 0;
                 }
             } else {
-                asked = 0;
+                stuck_polls = 0;
             }
         }
         if self.failure.is_none() {
-            let why = self.state_words();
+            let state = self.describe_state();
             self.fail(
                 Rule::NotReady,
-                format!("not ready {BOUND} ms after the last repair: {why}"),
+                format!("not ready {RECOVERY_TIMEOUT} ms after the last repair: {state}"),
             );
         }
         None
     }
 
-    fn wants_operator(&self) -> Option<usize> {
+    fn node_needing_operator(&self) -> Option<usize> {
         let stuck = |node: usize| {
             let machine = self.hosts[node]
                 .daemon
@@ -167,17 +171,18 @@ impl World {
                 .map(|daemon| daemon.controller.machine());
             machine.is_some_and(|machine| {
                 matches!(machine.phase(), Phase::Waiting | Phase::Alone)
-                    && OPERATOR.contains(&machine.reason().1)
+                    && OPERATOR_REASONS.contains(&machine.reason().1)
             })
         };
         (0..2).find(|&node| stuck(node))
     }
 
-    /// The operator reads the reasons and says the word that fits, where the data is best.
-    fn give_word(&mut self, stuck: usize) {
-        let better =
-            |node: usize| (self.hosts[node].disk.data.has & self.ledger.required()).count_ones();
-        let serving = (0..2).find(|&node| self.phase(node).is_some_and(|phase| phase.leads()));
+    /// Promotes the node with the best data, with the `--accept` override that it requires.
+    fn promote_with_accept(&mut self, stuck: usize) {
+        let data_score = |node: usize| {
+            (self.hosts[node].disk.data.applied & self.ledger.required()).count_ones()
+        };
+        let serving = (0..2).find(|&node| self.phase(node).is_some_and(|phase| phase.is_primary()));
         let torn = |node: usize| self.ledger.torn[node];
         let node = match serving {
             Some(node) => node,
@@ -188,22 +193,22 @@ impl World {
                     stuck
                 }
             }
-            None if better(1 - stuck) > better(stuck) => 1 - stuck,
+            None if data_score(1 - stuck) > data_score(stuck) => 1 - stuck,
             None => stuck,
         };
         let Some(daemon) = &self.hosts[node].daemon else {
             return;
         };
-        let word = daemon.controller.machine().view().needed();
-        self.order(node, Command::Promote(word));
+        let accept = daemon.controller.machine().view().required_accept();
+        self.issue_command(node, Command::Promote(accept));
     }
 
-    fn final_judgement(&mut self) {
+    fn check_final_state(&mut self) {
         let data = self.data();
         for (node, data) in data.iter().enumerate() {
-            let missing = self.ledger.required() & !data.has;
+            let missing = self.ledger.required() & !data.applied;
             if missing != 0 {
-                self.broken(node, Some((Rule::Lost, missing)));
+                self.report_violation(node, Some((Rule::Lost, missing)));
             }
         }
         let [first, second] = [&self.hosts[0].disk.replica, &self.hosts[1].disk.replica];
@@ -212,19 +217,19 @@ impl World {
         }
     }
 
-    pub(super) fn state_words(&self) -> String {
-        let words = |node: usize| match &self.hosts[node].daemon {
-            None => format!("{}: no daemon", name(node)),
+    pub(super) fn describe_state(&self) -> String {
+        let describe_node = |node: usize| match &self.hosts[node].daemon {
+            None => format!("{}: no daemon", node_name(node)),
             Some(daemon) => {
                 let (reason, code) = daemon.controller.machine().reason();
-                let (relation, data) = self.stands(node);
+                let (relation, data) = self.relation_and_state(node);
                 format!(
                     "{}: {:?}, {reason} ({code}), {relation:?}, {data:?}",
-                    name(node),
+                    node_name(node),
                     daemon.controller.machine().phase()
                 )
             }
         };
-        format!("{}; {}", words(0), words(1))
+        format!("{}; {}", describe_node(0), describe_node(1))
     }
 }

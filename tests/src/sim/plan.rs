@@ -1,4 +1,5 @@
-//! What goes wrong and when, chosen by the seed before the history begins, so that it can be made shorter.
+//! Fault plans. The seed determines all faults before the history starts, so that a failing plan
+//! can be shrunk.
 
 use super::queue::{Ms, Proc};
 use crate::rng::Rng;
@@ -8,175 +9,175 @@ use cluster::heartbeat::Profile;
 use cluster::quorum::QuorumKind;
 use std::time::Duration;
 
-/// One thing that goes wrong, or that an operator orders.
+/// A fault or an operator command. Durations are in simulated milliseconds, and nodes are indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Directions of the networks in `networks` (bits) are cut.
+    /// Networks between the nodes are cut in one or both directions.
     Cut {
-        /// Bits of networks.
+        /// A bit mask of the networks.
         networks: u8,
-        /// 1: to the second node, 2: to the first.
+        /// A bit mask of the directions: 1 is towards the second node, and 2 towards the first.
         directions: u8,
-        /// How long.
+        /// The duration.
         length: Ms,
     },
-    /// A node and the third machine.
-    CutThird {
-        /// Bits of nodes.
+    /// Nodes are cut off from the quorum host.
+    CutQuorum {
+        /// A bit mask of the nodes.
         nodes: u8,
-        /// 1: to it, 2: from it.
+        /// A bit mask of the directions: 1 is towards the quorum host, and 2 is from it.
         directions: u8,
-        /// How long.
+        /// The duration.
         length: Ms,
     },
-    /// All networks come and go.
+    /// All networks go down and up repeatedly.
     Flap {
-        /// Of each change.
+        /// The time between state changes.
         period: Ms,
-        /// How often.
+        /// The number of down-and-up cycles.
         times: u32,
-        /// Bits of directions.
+        /// A bit mask of the directions.
         directions: u8,
     },
-    /// Packets are lost, doubled and late.
-    Storm {
-        /// Of 1000.
+    /// Packets are dropped, duplicated and delayed.
+    PacketFaults {
+        /// The loss rate, per thousand.
         loss: u64,
-        /// Of 1000.
-        double: u64,
-        /// At most.
-        slow: Ms,
-        /// How long.
+        /// The duplication rate, per thousand.
+        duplication: u64,
+        /// The maximum extra delay.
+        max_delay: Ms,
+        /// The duration.
         length: Ms,
     },
-    /// A process stands still.
+    /// A process or a whole machine is paused.
     Pause {
-        /// Where.
+        /// The affected node.
         node: usize,
-        /// Which; none: the whole machine.
+        /// The process, or `None` for the whole machine.
         process: Option<Proc>,
-        /// How long.
+        /// The duration.
         length: Ms,
     },
-    /// The witness stands still.
-    PauseThird {
-        /// How long.
+    /// The witness is paused.
+    PauseWitness {
+        /// The duration.
         length: Ms,
     },
     /// A process is killed.
     Kill {
-        /// Where.
+        /// The affected node.
         node: usize,
-        /// Which.
+        /// The process to kill.
         process: Proc,
     },
-    /// Daemon and engine at once.
-    KillBoth {
-        /// Where.
+    /// The daemon and the engine are killed simultaneously.
+    KillDaemonAndEngine {
+        /// The affected node.
         node: usize,
     },
-    /// The machine stops.
-    Off {
-        /// Where.
+    /// The machine is powered off and later boots again.
+    PowerOff {
+        /// The affected node.
         node: usize,
-        /// What was not flushed is gone.
-        loses: bool,
-        /// The disk is the last snapshot's when it comes back.
-        put_back: bool,
-        /// After so long.
-        back: Ms,
+        /// True if unflushed data may be lost.
+        loses_unflushed: bool,
+        /// True if the disk is rolled back to its last snapshot.
+        roll_back: bool,
+        /// The time until the machine boots.
+        downtime: Ms,
     },
-    /// Both lose their power; they come back after so long.
-    BothOff {
-        /// The first node.
+    /// Both nodes lose power and later boot again.
+    PowerOffBoth {
+        /// The time until the first node boots.
         first: Ms,
-        /// The second node.
+        /// The time until the second node boots.
         second: Ms,
     },
-    /// A snapshot that the disk may be put back to.
+    /// A snapshot is taken, to which the disk may later be rolled back.
     Snapshot {
-        /// Where.
+        /// The affected node.
         node: usize,
     },
-    /// The machine loses its power at the next record.
-    DieAtRecord {
-        /// Where.
+    /// The machine loses power at its next state record.
+    CrashAtRecord {
+        /// The affected node.
         node: usize,
-        /// What was to be recorded is there.
+        /// True if the record reaches the disk first.
         after: bool,
-        /// Back after so long.
-        back: Ms,
+        /// The time until the machine boots, in addition to a fixed second.
+        downtime: Ms,
     },
-    /// The third machine is down.
-    ThirdOff {
-        /// Its disk is lost.
+    /// The quorum host is down.
+    QuorumHostOff {
+        /// True if it loses its disk.
         blank: bool,
-        /// How long.
+        /// The duration.
         length: Ms,
     },
-    /// A clock goes at another rate (1000 is right) and jumps ahead.
+    /// A clock changes its rate and jumps forward.
     Clock {
-        /// Where.
+        /// The affected node.
         node: usize,
-        /// Microseconds for each millisecond.
+        /// The new rate in microseconds per millisecond. 1000 is exact.
         rate: u64,
-        /// Ahead.
+        /// The size of the jump.
         jump: Ms,
     },
-    /// The application ends by itself.
+    /// The application exits unexpectedly.
     AppFails {
-        /// Where.
+        /// The affected node.
         node: usize,
     },
-    /// The application does not stop when asked.
+    /// The application ignores stop requests.
     AppHangs {
-        /// Where.
+        /// The affected node.
         node: usize,
     },
-    /// A check fails and passes again.
+    /// A check fails and later passes again.
     Check {
-        /// Where.
+        /// The affected node.
         node: usize,
-        /// What it wants.
-        wants: OnFailure,
-        /// How long.
+        /// The check's failure action.
+        on_failure: OnFailure,
+        /// The duration of the failure.
         length: Ms,
     },
-    /// An operator.
-    Order {
-        /// Where.
+    /// An operator issues a command.
+    Operator {
+        /// The node that receives the command.
         node: usize,
-        /// What.
+        /// The command.
         command: Command,
     },
-    /// An operator stops both.
+    /// An operator stops the module on both nodes.
     StopAll,
 }
 
-/// A cluster.
+/// The configuration of a simulated cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Config {
     pub policy: Policy,
     pub networks: usize,
-    /// `ack = "disk"`: everything acknowledged is flushed.
+    /// True for `ack = "disk"`, where every acknowledged write is flushed.
     pub durable: bool,
-    /// `ack = "fsync"`: only flushes wait for the secondary.
-    pub ahead: bool,
-    /// Mean pause between writes.
+    /// True for `ack = "fsync"`, where only flushes wait for the secondary.
+    pub write_behind: bool,
+    /// The mean interval between writes.
     pub write_every: Ms,
 }
 
-/// All times in the proportions of `lan`, shorter, so that many histories fit into a minute.
-pub(super) const SHORT: Profile = Profile {
-    pulse: ms(80),
+/// The `lan` profile scaled down, so that many histories fit into a minute.
+pub(super) const SHORT_PROFILE: Profile = Profile {
+    heartbeat_interval: ms(80),
     degrade: ms(320),
     promote: ms(500),
-    patience: ms(50),
+    peer_timeout: ms(50),
     resend: ms(70),
     witness_away: ms(800),
-    witness_pulse: ms(250),
-    look: ms(900),
-    hold: ms(2500),
+    witness_poll_interval: ms(250),
+    startup_wait: ms(900),
+    suspend_timeout: ms(2500),
     settle: ms(1500),
 };
 
@@ -184,26 +185,26 @@ const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// Faults fall into so much time.
-pub(super) const WINDOW: Ms = 3500;
+/// The period in which faults are injected.
+pub(super) const FAULT_WINDOW: Ms = 3500;
 
 impl Config {
     pub fn short(kind: QuorumKind) -> Config {
         let policy = Policy {
             start_timeout: ms(500),
             stop_timeout: ms(500),
-            ..Policy::new(kind, SHORT)
+            ..Policy::new(kind, SHORT_PROFILE)
         };
         Config {
             policy,
             networks: 2,
             durable: false,
-            ahead: false,
+            write_behind: false,
             write_every: 100,
         }
     }
 
-    /// For stories: the times of the product.
+    /// Returns a configuration with the product's real timings, for transcripts.
     pub fn lan(kind: QuorumKind) -> Config {
         let policy = Policy {
             start_timeout: ms(60_000),
@@ -214,24 +215,25 @@ impl Config {
             policy,
             networks: 2,
             durable: false,
-            ahead: false,
+            write_behind: false,
             write_every: 400,
         }
     }
 }
 
-/// What is tried in one history.
+/// The input of one history.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed it came from; also of everything that chance does in it.
+    /// The seed from which the plan was generated. It also seeds all randomness during the history.
     pub seed: u64,
-    /// Which cluster: an index into [`configs`].
+    /// The cluster configuration, as an index into [`configs`].
     pub(super) config: usize,
-    /// What goes wrong, in order.
+    /// The faults and their times, in order.
     pub faults: Vec<(Ms, Fault)>,
 }
 
-/// The clusters that histories choose from. The witness is there most often: it promises most.
+/// Returns the cluster configurations that plans choose from. Most use a witness, because it gives
+/// the strongest guarantees.
 pub(super) fn configs() -> Vec<Config> {
     let witness = Config::short(QuorumKind::Witness);
     let failback = Policy {
@@ -261,11 +263,11 @@ pub(super) fn configs() -> Vec<Config> {
             ..Config::short(QuorumKind::Tiebreaker)
         },
         Config {
-            ahead: true,
+            write_behind: true,
             ..witness
         },
         Config {
-            ahead: true,
+            write_behind: true,
             ..Config::short(QuorumKind::None)
         },
         fencing,
@@ -275,29 +277,41 @@ pub(super) fn configs() -> Vec<Config> {
             ..fencing
         },
         Config {
-            ahead: true,
+            write_behind: true,
             ..fencing
         },
     ]
 }
 
-/// The indexes in [`configs`] of the clusters that fence instead of asking a quorum.
+/// The indexes in [`configs`] of the clusters that use fencing instead of a quorum.
 const FENCING_CONFIGS: [usize; 3] = [8, 9, 10];
 
 impl Plan {
-    /// Returns the faults of [`Plan::of`] plus two long outages, for a cluster that fences instead
-    /// of asking a quorum. No disk is restored from a snapshot, which only a witness can detect.
+    /// Returns the faults of [`Plan::from_seed`] plus two long outages, for a cluster that uses
+    /// fencing instead of a quorum. No disk is restored from a snapshot, which only a witness can
+    /// detect.
     pub fn with_fencing(seed: u64) -> Plan {
         let mut rng = Rng::new(seed ^ 0xfe_9ce);
-        let mut faults = Plan::of(seed).faults;
-        faults.retain(|(_, fault)| !matches!(fault, Fault::Off { put_back: true, .. }));
+        let mut faults = Plan::from_seed(seed).faults;
+        faults.retain(|(_, fault)| {
+            !matches!(
+                fault,
+                Fault::PowerOff {
+                    roll_back: true,
+                    ..
+                }
+            )
+        });
         let partition = Fault::Cut {
             networks: 3,
             directions: 3,
             length: 900 + rng.below(2500),
         };
-        faults.push((rng.below(WINDOW), partition));
-        faults.push((WINDOW + rng.below(WINDOW), grave(&mut rng)));
+        faults.push((rng.below(FAULT_WINDOW), partition));
+        faults.push((
+            FAULT_WINDOW + rng.below(FAULT_WINDOW),
+            random_outage(&mut rng),
+        ));
         faults.sort_by_key(|(at, _)| *at);
         Plan {
             seed,
@@ -306,8 +320,8 @@ impl Plan {
         }
     }
 
-    /// Of one seed.
-    pub fn of(seed: u64) -> Plan {
+    /// Generates the plan for a seed.
+    pub fn from_seed(seed: u64) -> Plan {
         let mut rng = Rng::new(seed ^ 0x51_7e);
         let config = match rng.pick(&[0, 0, 0, 1, 1, 2, 3, 4, 5]) {
             0 if seed % 2 == 1 => 6,
@@ -316,23 +330,26 @@ impl Plan {
         };
         let count = 1 + rng.below(7);
         let mut faults: Vec<(Ms, Fault)> = (0..count)
-            .map(|_| (rng.below(WINDOW), fault(&mut rng)))
+            .map(|_| (rng.below(FAULT_WINDOW), random_fault(&mut rng)))
             .collect();
-        // Trouble rarely comes alone: a second one where it hurts, just after the first.
+        // Often add a second fault just after the first, when the cluster is most vulnerable.
         if rng.one_in(2) {
             let near = faults[0].0 + rng.below(200);
-            faults.push((near, fault(&mut rng)));
+            faults.push((near, random_fault(&mut rng)));
         }
         if rng.one_in(8) {
             let (at, length) = (rng.below(1000), 900 + rng.below(1500));
             let blank = rng.one_in(3);
-            let away = Fault::CutThird {
+            let quorum_cut = Fault::CutQuorum {
                 nodes: 3,
                 directions: 3,
                 length,
             };
-            faults.push((at, rng.pick(&[away, Fault::ThirdOff { blank, length }])));
-            faults.push((at + 800 + rng.below(1000), grave(&mut rng)));
+            faults.push((
+                at,
+                rng.pick(&[quorum_cut, Fault::QuorumHostOff { blank, length }]),
+            ));
+            faults.push((at + 800 + rng.below(1000), random_outage(&mut rng)));
         }
         faults.sort_by_key(|(at, _)| *at);
         Plan {
@@ -343,13 +360,13 @@ impl Plan {
     }
 }
 
-fn length(rng: &mut Rng) -> Ms {
-    let most = rng.pick(&[60, 200, 450, 900, 1800, 3000]);
-    20 + rng.below(most)
+fn random_duration(rng: &mut Rng) -> Ms {
+    let max_duration = rng.pick(&[60, 200, 450, 900, 1800, 3000]);
+    20 + rng.below(max_duration)
 }
 
-/// The nodes lose each other.
-fn grave(rng: &mut Rng) -> Fault {
+/// Returns a fault that separates the nodes for a long time.
+fn random_outage(rng: &mut Rng) -> Fault {
     let (node, length) = (rng.below(2) as usize, 900 + rng.below(2000));
     rng.pick(&[
         Fault::Cut {
@@ -357,45 +374,45 @@ fn grave(rng: &mut Rng) -> Fault {
             directions: 3,
             length,
         },
-        Fault::Off {
+        Fault::PowerOff {
             node,
-            loses: true,
-            put_back: false,
-            back: length,
+            loses_unflushed: true,
+            roll_back: false,
+            downtime: length,
         },
         Fault::Pause {
             node,
             process: None,
             length,
         },
-        Fault::KillBoth { node },
+        Fault::KillDaemonAndEngine { node },
     ])
 }
 
-fn fault(rng: &mut Rng) -> Fault {
+fn random_fault(rng: &mut Rng) -> Fault {
     let node = rng.below(2) as usize;
     let directions = rng.pick(&[1, 2, 3, 3, 3]);
     match rng.below(32) {
         0..=3 => Fault::Cut {
             networks: rng.pick(&[1, 2, 3, 3, 3]),
             directions,
-            length: length(rng),
+            length: random_duration(rng),
         },
-        4..=5 => Fault::CutThird {
+        4..=5 => Fault::CutQuorum {
             nodes: rng.pick(&[1, 2, 3]),
             directions,
-            length: length(rng),
+            length: random_duration(rng),
         },
         6 => Fault::Flap {
             period: 30 + rng.below(700),
             times: 2 + rng.below(8) as u32,
             directions,
         },
-        7..=8 => Fault::Storm {
+        7..=8 => Fault::PacketFaults {
             loss: rng.below(600),
-            double: rng.below(300),
-            slow: 1 + rng.below(400),
-            length: length(rng),
+            duplication: rng.below(300),
+            max_delay: 1 + rng.below(400),
+            length: random_duration(rng),
         },
         9..=11 => {
             let process = rng.pick(&[
@@ -407,42 +424,42 @@ fn fault(rng: &mut Rng) -> Fault {
             Fault::Pause {
                 node,
                 process,
-                length: length(rng),
+                length: random_duration(rng),
             }
         }
-        12 => Fault::PauseThird {
-            length: length(rng),
+        12 => Fault::PauseWitness {
+            length: random_duration(rng),
         },
         13..=14 => Fault::Kill {
             node,
             process: rng.pick(&[Proc::Daemon, Proc::Engine, Proc::App]),
         },
-        15 => Fault::KillBoth { node },
-        16..=18 => Fault::Off {
+        15 => Fault::KillDaemonAndEngine { node },
+        16..=18 => Fault::PowerOff {
             node,
-            loses: !rng.one_in(4),
-            put_back: false,
-            back: length(rng),
+            loses_unflushed: !rng.one_in(4),
+            roll_back: false,
+            downtime: random_duration(rng),
         },
-        19 => Fault::BothOff {
-            first: length(rng),
-            second: length(rng),
+        19 => Fault::PowerOffBoth {
+            first: random_duration(rng),
+            second: random_duration(rng),
         },
         20 => Fault::Snapshot { node },
-        21 => Fault::Off {
+        21 => Fault::PowerOff {
             node,
-            loses: true,
-            put_back: true,
-            back: length(rng),
+            loses_unflushed: true,
+            roll_back: true,
+            downtime: random_duration(rng),
         },
-        22..=23 => Fault::DieAtRecord {
+        22..=23 => Fault::CrashAtRecord {
             node,
             after: rng.one_in(2),
-            back: length(rng),
+            downtime: random_duration(rng),
         },
-        24 => Fault::ThirdOff {
+        24 => Fault::QuorumHostOff {
             blank: rng.one_in(2),
-            length: length(rng),
+            length: random_duration(rng),
         },
         25 => Fault::Clock {
             node,
@@ -452,24 +469,24 @@ fn fault(rng: &mut Rng) -> Fault {
         26 => rng.pick(&[Fault::AppFails { node }, Fault::AppHangs { node }]),
         27 => Fault::Check {
             node,
-            wants: rng.pick(&[OnFailure::Failover, OnFailure::Stop, OnFailure::Wait]),
-            length: length(rng),
+            on_failure: rng.pick(&[OnFailure::Failover, OnFailure::Stop, OnFailure::Wait]),
+            length: random_duration(rng),
         },
         28 => rng.pick(&[
             Fault::StopAll,
-            Fault::Order {
+            Fault::Operator {
                 node,
                 command: Command::Start,
             },
         ]),
-        _ => Fault::Order {
+        _ => Fault::Operator {
             node,
-            command: command(rng),
+            command: random_command(rng),
         },
     }
 }
 
-fn command(rng: &mut Rng) -> Command {
+fn random_command(rng: &mut Rng) -> Command {
     match rng.below(24) {
         0..=7 => Command::Swap,
         8..=11 => Command::Stop,

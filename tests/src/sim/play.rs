@@ -1,58 +1,60 @@
-//! Plays plans, tells failures, and makes them short.
+//! Runs plans, and shrinks and explains those that fail.
 
-use super::bad::Bad;
+use super::defects::Defects;
 use super::ledger::Rule;
-use super::log::Tell;
-use super::plan::{Config, Fault, Plan, WINDOW, configs};
-use super::queue::{Happening, Ms};
+use super::log::Verbosity;
+use super::plan::{Config, FAULT_WINDOW, Fault, Plan, configs};
+use super::queue::{Ms, SimEvent};
 use super::world::{Failure, World};
 use crate::rng::Rng;
 use cluster::failover::{Accept, Command};
 
-/// How a history ended.
+/// The result of a history.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// None: all promises held.
+    /// The violation, or `None` if all guarantees held.
     pub failure: Option<Failure>,
-    /// Virtual time from the last repair until it was ready.
+    /// The simulated time from the last repair until the cluster was ready.
     pub recovery: Option<Ms>,
-    /// Operations that were acknowledged.
+    /// The number of acknowledged operations.
     pub acknowledged: u32,
-    /// What was told of it.
+    /// The log of the history.
     pub lines: Vec<String>,
 }
 
-/// Plays many histories of the same clusters: each begins with a pair in sync, which is made once.
+/// Runs many histories. Each starts from a copy of an in-sync pair, which is set up once per
+/// configuration.
 #[derive(Debug)]
 pub struct Simulator {
-    begun: Vec<World>,
+    initial_worlds: Vec<World>,
 }
 
 impl Simulator {
-    /// With what is wrong on purpose, if anything.
-    pub fn new(bad: Bad) -> Simulator {
+    /// Creates a simulator with the given deliberate defects, if any.
+    pub fn new(bad: Defects) -> Simulator {
         Simulator {
-            begun: configs()
+            initial_worlds: configs()
                 .into_iter()
-                .map(|config| begin(config, bad, Tell::Nothing))
+                .map(|config| start_pair(config, bad, Verbosity::Off))
                 .collect(),
         }
     }
 
-    /// One history.
-    pub fn play(&self, plan: &Plan, tell: Tell) -> Outcome {
-        let mut world = self.begun[plan.config].clone();
+    /// Runs one history.
+    pub fn run_plan(&self, plan: &Plan, verbosity: Verbosity) -> Outcome {
+        let mut world = self.initial_worlds[plan.config].clone();
         world.rng = Rng::new(plan.seed);
-        world.write_down(tell);
+        world.set_verbosity(verbosity);
         world.log.lines.clear();
-        world.log.zero = world.now;
-        world.expect(&plan.faults);
-        let end =
-            world.now + plan.faults.last().map_or(0, |(at, _)| *at) + world.rng.below(WINDOW / 4);
+        world.log.epoch = world.now;
+        world.schedule_faults(&plan.faults);
+        let end = world.now
+            + plan.faults.last().map_or(0, |(at, _)| *at)
+            + world.rng.below(FAULT_WINDOW / 4);
         world.run(end);
         world.repair();
         world.wait_for_pauses();
-        let recovery = world.recover(explained(&plan.faults) || world.accepted);
+        let recovery = world.recover(may_need_operator(&plan.faults) || world.accepted);
         let acknowledged = world.ledger.acknowledged.count_ones();
         Outcome {
             failure: world.failure,
@@ -62,11 +64,11 @@ impl Simulator {
         }
     }
 
-    /// The fewest of the plan's faults that break the same promise.
+    /// Removes faults from the plan for as long as it still violates `rule`.
     pub fn shrink(&self, plan: &Plan, rule: Rule) -> Plan {
         let mut plan = plan.clone();
-        let breaks = |plan: &Plan| {
-            self.play(plan, Tell::Nothing)
+        let violates = |plan: &Plan| {
+            self.run_plan(plan, Verbosity::Off)
                 .failure
                 .is_some_and(|failure| failure.rule == rule)
         };
@@ -74,7 +76,7 @@ impl Simulator {
             let shorter = (0..plan.faults.len()).find_map(|at| {
                 let mut shorter = plan.clone();
                 shorter.faults.remove(at);
-                breaks(&shorter).then_some(shorter)
+                violates(&shorter).then_some(shorter)
             });
             match shorter {
                 Some(shorter) => plan = shorter,
@@ -83,63 +85,71 @@ impl Simulator {
         }
     }
 
-    /// All that helps to understand a failure: how to see it again, and the story of its shortest form.
+    /// Returns a report on a failure, with the seed to reproduce it and the log of its shrunk plan.
     pub fn explain(&self, plan: &Plan, failure: &Failure) -> String {
         let short = self.shrink(plan, failure.rule);
-        let told = self.play(&short, Tell::Everything);
-        let text = told
+        let replay = self.run_plan(&short, Verbosity::Detail);
+        let text = replay
             .failure
             .map_or_else(|| failure.text.clone(), |failure| failure.text);
         format!(
-            "UNDERSTUDY_SEED={} breaks {:?}: {text}\n{} of {} faults are enough: {:?}\n{}\n",
+            "UNDERSTUDY_SEED={} violates {:?}: {text}\n{} of {} faults are sufficient: {:?}\n{}\n",
             plan.seed,
             failure.rule,
             short.faults.len(),
             plan.faults.len(),
             short.faults,
-            told.lines.join("\n")
+            replay.lines.join("\n")
         )
     }
 }
 
-/// What may leave a cluster that only an operator can judge: a word of an operator, a disk or a witness that forgot.
-fn explained(faults: &[(Ms, Fault)]) -> bool {
+/// Returns true if the faults may legitimately require an operator: an `--accept` override, a disk
+/// rollback, or a witness that lost its records.
+fn may_need_operator(faults: &[(Ms, Fault)]) -> bool {
     faults.iter().any(|(_, fault)| {
-        let word = matches!(
+        let is_override = matches!(
             fault,
-            Fault::Order {
+            Fault::Operator {
                 command: Command::Promote(Some(_)),
                 ..
             }
         );
-        word || matches!(
-            fault,
-            Fault::Off { put_back: true, .. } | Fault::ThirdOff { blank: true, .. }
-        )
+        is_override
+            || matches!(
+                fault,
+                Fault::PowerOff {
+                    roll_back: true,
+                    ..
+                } | Fault::QuorumHostOff { blank: true, .. }
+            )
     })
 }
 
-/// Two hosts are switched on, the operator names the good side, and the pair gets in sync.
-pub(super) fn begin(config: Config, bad: Bad, tell: Tell) -> World {
+/// Boots two hosts, promotes the first, and runs until the pair is in sync.
+pub(super) fn start_pair(config: Config, bad: Defects, verbosity: Verbosity) -> World {
     let mut world = World::new(config, bad, 1);
-    world.write_down(tell);
+    world.set_verbosity(verbosity);
     for node in 0..2 {
-        world.hosts[node].disk.wanted = true;
+        world.hosts[node].disk.started = true;
         world.boot(node);
     }
     world.run(300);
     world.queue.push(
         world.now,
-        Happening::Order {
+        SimEvent::Operator {
             node: 0,
             command: Command::Promote(Some(Accept::First)),
         },
     );
     for _ in 0..200 {
         world.run(world.now + 50);
-        if world.ready() {
+        if world.is_ready() {
             return world;
         }
     }
-    panic!("no pair in sync to begin with: {}", world.state_words());
+    panic!(
+        "the initial pair did not get in sync: {}",
+        world.describe_state()
+    );
 }

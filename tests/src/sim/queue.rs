@@ -1,23 +1,23 @@
-//! Virtual time: what happens next, in an order that only the seed decides.
+//! The event queue of the simulation. The order of events depends only on the seed.
 
 use super::engine::Frame;
 use cluster::controller::{Input, Session};
-use cluster::failover::{Command, Facts, OnFailure};
-use cluster::heartbeat::Beat;
+use cluster::failover::{AdvertisedState, Command, OnFailure};
+use cluster::heartbeat::Heartbeat;
 use cluster::quorum::lease::LeaseMessage;
-use cluster::quorum::{Answer, PeerQuestion, witness};
+use cluster::quorum::{ConsentRequest, ConsentResponse, witness};
 use cluster::replica::Generation;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::rc::Rc;
 
-/// Milliseconds of the world's time, which no process can read.
+/// Milliseconds of simulated global time, which no simulated process can read.
 pub type Ms = u64;
 
-/// A program on a node.
+/// A process on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proc {
-    /// The cluster's daemon.
+    /// The cluster daemon.
     Daemon,
     /// The module's engine.
     Engine,
@@ -25,34 +25,34 @@ pub enum Proc {
     App,
 }
 
-/// What travels over a network.
+/// The payload of a packet.
 #[derive(Clone, Debug)]
 pub(super) enum Body {
-    Beat(Beat),
-    Facts {
+    Heartbeat(Heartbeat),
+    Advertisement {
         epoch: u64,
         version: u64,
-        facts: Rc<Facts>,
+        facts: Rc<AdvertisedState>,
     },
-    FactsHeard {
+    AdvertisementAck {
         epoch: u64,
         version: u64,
         by: u64,
     },
-    Question {
-        asker: Proc,
+    ConsentRequest {
+        requester: Proc,
         run: u32,
-        question: Rc<PeerQuestion>,
+        request: Rc<ConsentRequest>,
     },
-    Answer {
-        asker: Proc,
+    ConsentResponse {
+        requester: Proc,
         run: u32,
         next: Generation,
-        answer: Answer,
+        response: ConsentResponse,
     },
-    Word {
+    Lease {
         session: Session,
-        word: LeaseMessage,
+        message: LeaseMessage,
     },
     Connect {
         session: u32,
@@ -68,30 +68,31 @@ pub(super) enum Body {
     Closed {
         session: u32,
     },
-    AskWitness {
-        asker: Proc,
+    WitnessRequest {
+        requester: Proc,
         run: u32,
         request: Rc<witness::WitnessRequest>,
     },
-    Witness {
-        asker: Proc,
+    WitnessReply {
+        requester: Proc,
         run: u32,
         reply: Rc<witness::Reply>,
     },
     Ping {
-        asker: Proc,
+        requester: Proc,
         run: u32,
     },
     Pong {
-        asker: Proc,
+        requester: Proc,
         run: u32,
     },
 }
 
-/// Where a packet goes; the third machine is the witness or the tiebreaker.
-pub(super) const THIRD: usize = 2;
+/// The index of the quorum host, which is the witness or the tiebreaker.
+pub(super) const QUORUM_HOST: usize = 2;
 
-/// One packet. Between nodes it travels on `network`; to and from the third machine there is one way.
+/// A packet. `network` applies only between the nodes, because there is a single path to the quorum
+/// host.
 #[derive(Clone, Debug)]
 pub(super) struct Packet {
     pub from: usize,
@@ -100,16 +101,16 @@ pub(super) struct Packet {
     pub body: Body,
 }
 
-/// What happens. `run` tells one start of a process from the next.
+/// A simulation event. `run` distinguishes successive starts of a process.
 #[derive(Clone, Debug)]
-pub(super) enum Happening {
+pub(super) enum SimEvent {
     Packet(Box<Packet>),
     DaemonTick {
         node: usize,
         run: u32,
     },
-    /// The engine (or the application) of this run tells the daemon.
-    Told {
+    /// The engine or application with this run ID reports to the daemon.
+    Report {
         node: usize,
         from: Proc,
         run: u32,
@@ -152,82 +153,83 @@ pub(super) enum Happening {
         started: cluster::Moment,
         succeeds: bool,
     },
-    ThirdUp,
-    LinkBack {
+    QuorumHostUp,
+    RestoreLinks {
         change: u32,
     },
     Flap {
         change: u32,
-        left: u32,
+        remaining: u32,
         mask: u8,
         period: Ms,
     },
-    CalmDown {
+    EndPacketFaults {
         change: u32,
     },
-    Order {
+    Operator {
         node: usize,
         command: Command,
     },
     Check {
         node: usize,
-        wants: Option<OnFailure>,
+        on_failure: Option<OnFailure>,
     },
     Fault {
-        at: usize,
+        index: usize,
     },
 }
 
 #[derive(Clone, Debug)]
-struct Slot {
+struct ScheduledEvent {
     at: Ms,
-    order: u64,
-    what: Happening,
+    sequence: u64,
+    event: SimEvent,
 }
 
-impl PartialEq for Slot {
-    fn eq(&self, other: &Slot) -> bool {
-        (self.at, self.order) == (other.at, other.order)
+impl PartialEq for ScheduledEvent {
+    fn eq(&self, other: &ScheduledEvent) -> bool {
+        (self.at, self.sequence) == (other.at, other.sequence)
     }
 }
 
-impl Eq for Slot {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Slot {
-    fn partial_cmp(&self, other: &Slot) -> Option<Ordering> {
+impl PartialOrd for ScheduledEvent {
+    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Slot {
-    /// The heap gives the greatest first: the earliest is the greatest.
-    fn cmp(&self, other: &Slot) -> Ordering {
-        (other.at, other.order).cmp(&(self.at, self.order))
+impl Ord for ScheduledEvent {
+    /// The order is reversed, because `BinaryHeap` pops the greatest element and the earliest must
+    /// come first.
+    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
+        (other.at, other.sequence).cmp(&(self.at, self.sequence))
     }
 }
 
-/// Everything that is going to happen. What was put in first comes first among equals.
+/// The pending events. Events with the same time are processed in insertion order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
-    heap: BinaryHeap<Slot>,
-    order: u64,
+    heap: BinaryHeap<ScheduledEvent>,
+    sequence: u64,
 }
 
 impl Queue {
-    pub fn push(&mut self, at: Ms, what: Happening) {
-        self.order += 1;
-        self.heap.push(Slot {
+    pub fn push(&mut self, at: Ms, event: SimEvent) {
+        self.sequence += 1;
+        self.heap.push(ScheduledEvent {
             at,
-            order: self.order,
-            what,
+            sequence: self.sequence,
+            event,
         });
     }
 
-    /// The next one before or at `end`.
-    pub fn pop(&mut self, end: Ms) -> Option<(Ms, Happening)> {
+    /// Removes and returns the next event if it is due at or before `end`.
+    pub fn pop(&mut self, end: Ms) -> Option<(Ms, SimEvent)> {
         if self.heap.peek()?.at > end {
             return None;
         }
-        self.heap.pop().map(|slot| (slot.at, slot.what))
+        self.heap.pop().map(|slot| (slot.at, slot.event))
     }
 }

@@ -1,13 +1,14 @@
-//! The world: two nodes and a third machine in virtual time. One seed and one plan are one history.
+//! The simulated world: two nodes and a quorum host in simulated time. A seed and a plan fully
+//! determine a history.
 
-use super::bad::Bad;
-use super::host::{AppState, Host, MOST_OPS, Ops};
+use super::defects::Defects;
+use super::host::{AppState, Host, MAX_OPS, Ops};
 use super::ledger::{Ledger, Rule};
-use super::log::{Log, Tell, name};
+use super::log::{Log, Verbosity, node_name};
 use super::net::Net;
 use super::plan::{Config, Fault};
-use super::queue::{Happening, Ms, Proc, Queue};
-use super::third::Third;
+use super::queue::{Ms, Proc, Queue, SimEvent};
+use super::quorum_host::QuorumHost;
 use crate::rng::Rng;
 use cluster::controller::Input;
 use cluster::failover::{Command, Event, Row};
@@ -15,14 +16,14 @@ use cluster::quorum::witness::Witness;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// What a history broke.
+/// A violation of a guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Which promise.
+    /// The guarantee that was violated.
     pub rule: Rule,
-    /// When, in virtual milliseconds.
+    /// The simulated time of the violation, in milliseconds.
     pub at: Ms,
-    /// In words.
+    /// A description of the violation.
     pub text: String,
 }
 
@@ -33,31 +34,31 @@ pub(super) struct World {
     pub rng: Rng,
     pub config: Config,
     pub rows: Arc<[Row]>,
-    pub bad: Bad,
+    pub bad: Defects,
     pub hosts: [Host; 2],
-    pub third: Third,
+    pub quorum_host: QuorumHost,
     pub net: Net,
     pub ledger: Ledger,
     pub log: Log,
     pub faults: Vec<(Ms, Fault)>,
     pub sessions: u32,
     pub ops: u32,
-    /// An operator accepted a loss.
+    /// True if an operator has accepted a data loss.
     pub accepted: bool,
     pub failure: Option<Failure>,
-    /// Something was wrong with a machine or a link until then.
-    pub trouble: Ms,
+    /// The last time at which a machine or link was faulty.
+    pub last_fault_at: Ms,
 }
 
-/// A boot of the operating system.
-const BOOT: Ms = 80;
-/// The service manager starts a daemon that died.
-const RESPAWN: Ms = 120;
+/// The time that the operating system takes to boot.
+const BOOT_TIME: Ms = 80;
+/// The delay before the service manager restarts a crashed daemon.
+const RESPAWN_DELAY: Ms = 120;
 
 impl World {
-    pub fn new(config: Config, bad: Bad, seed: u64) -> World {
+    pub fn new(config: Config, bad: Defects, seed: u64) -> World {
         let mut rng = Rng::new(seed);
-        let incarnation = Uuid::from_u128(u128::from(rng.number()));
+        let incarnation = Uuid::from_u128(u128::from(rng.next_u64()));
         World {
             now: 0,
             queue: Queue::default(),
@@ -67,9 +68,9 @@ impl World {
             rows: bad.rows(),
             bad,
             hosts: [Host::new(1_000_000), Host::new(77_000_000)],
-            third: Third {
+            quorum_host: QuorumHost {
                 up: true,
-                paused: 0,
+                paused_until: 0,
                 witness: Witness::blank(incarnation),
             },
             ledger: Ledger::default(),
@@ -79,121 +80,125 @@ impl World {
             ops: 0,
             accepted: false,
             failure: None,
-            trouble: 0,
+            last_fault_at: 0,
         }
     }
 
-    pub fn fresh(&mut self) -> Uuid {
-        Uuid::from_u128(u128::from(self.rng.number()) << 64 | u128::from(self.rng.number()))
+    pub fn random_uuid(&mut self) -> Uuid {
+        Uuid::from_u128(u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64()))
     }
 
-    pub fn write_down(&mut self, tell: Tell) {
-        self.log.tell = tell;
+    pub fn set_verbosity(&mut self, verbosity: Verbosity) {
+        self.log.verbosity = verbosity;
     }
 
-    /// Lets time pass, unless something is broken.
+    /// Processes events up to time `until`, or until a guarantee is violated.
     pub fn run(&mut self, until: Ms) {
         while self.failure.is_none()
-            && let Some((at, what)) = self.queue.pop(until)
+            && let Some((at, event)) = self.queue.pop(until)
         {
             self.now = at;
-            self.happens(what);
+            self.dispatch(event);
         }
         self.now = self.now.max(until);
     }
 
-    fn happens(&mut self, what: Happening) {
-        if let Some((node, process)) = process_of(&what)
-            && self.now < self.hosts[node].paused[process]
+    fn dispatch(&mut self, event: SimEvent) {
+        if let Some((node, process)) = process_of(&event)
+            && self.now < self.hosts[node].paused_until[process]
         {
-            return self.queue.push(self.hosts[node].paused[process], what);
+            return self
+                .queue
+                .push(self.hosts[node].paused_until[process], event);
         }
-        match what {
-            Happening::Packet(packet) => self.arrive(packet),
-            Happening::DaemonTick { node, run } => self.daemon_tick(node, run),
-            Happening::Told {
+        match event {
+            SimEvent::Packet(packet) => self.deliver(packet),
+            SimEvent::DaemonTick { node, run } => self.daemon_tick(node, run),
+            SimEvent::Report {
                 node,
                 from,
                 run,
                 input,
-            } => self.told(node, from, run, *input),
-            Happening::EngineTick { node, run } => self.engine_tick(node, run),
-            Happening::EngineUp { node, run } => self.engine_up(node, run),
-            Happening::Write { node, run } => self.write(node, run),
-            Happening::AppStarted { node, run } => self.app_started(node, run),
-            Happening::AppStopped { node, run } => self.app_stopped(node, run),
-            Happening::Boot { node } => self.boot(node),
-            Happening::DaemonStart { node, boot } => {
+            } => self.deliver_report(node, from, run, *input),
+            SimEvent::EngineTick { node, run } => self.engine_tick(node, run),
+            SimEvent::EngineUp { node, run } => self.engine_up(node, run),
+            SimEvent::Write { node, run } => self.write(node, run),
+            SimEvent::AppStarted { node, run } => self.app_started(node, run),
+            SimEvent::AppStopped { node, run } => self.app_stopped(node, run),
+            SimEvent::Boot { node } => self.boot(node),
+            SimEvent::DaemonStart { node, boot } => {
                 if self.hosts[node].boot == boot {
                     self.start_daemon(node);
                 }
             }
-            Happening::PowerSwitch { node } => self.switch_power(node),
-            Happening::AgentExits {
+            SimEvent::PowerSwitch { node } => self.switch_power(node),
+            SimEvent::AgentExits {
                 node,
                 boot,
                 started,
                 succeeds,
             } => self.agent_exits(node, boot, started, succeeds),
-            Happening::ThirdUp => {
-                self.log.story(self.now, "witness", || "is back".into());
-                self.third.up = true;
+            SimEvent::QuorumHostUp => {
+                self.log.info(self.now, "witness", || "is up again".into());
+                self.quorum_host.up = true;
             }
-            Happening::LinkBack { change } => self.links_back(change),
-            Happening::Flap {
+            SimEvent::RestoreLinks { change } => self.restore_links(change),
+            SimEvent::Flap {
                 change,
-                left,
+                remaining,
                 mask,
                 period,
-            } => self.flap(change, left, mask, period),
-            Happening::CalmDown { change } => self.calm_down(change),
-            Happening::Order { node, command } => self.order(node, command),
-            Happening::Check { node, wants } => match wants {
-                Some(wants) => {
-                    self.drive(node, Input::Event(Event::CheckFailed("sql".into(), wants)))
-                }
-                None => self.drive(node, Input::Event(Event::ChecksWell)),
+            } => self.flap(change, remaining, mask, period),
+            SimEvent::EndPacketFaults { change } => self.end_packet_faults(change),
+            SimEvent::Operator { node, command } => self.issue_command(node, command),
+            SimEvent::Check { node, on_failure } => match on_failure {
+                Some(on_failure) => self.drive(
+                    node,
+                    Input::Event(Event::CheckFailed("sql".into(), on_failure)),
+                ),
+                None => self.drive(node, Input::Event(Event::ChecksPassed)),
             },
-            Happening::Fault { at } => self.strike(at),
+            SimEvent::Fault { index } => self.inject_fault(index),
         }
     }
 
-    fn told(&mut self, node: usize, from: Proc, run: u32, input: Input) {
+    fn deliver_report(&mut self, node: usize, from: Proc, run: u32, input: Input) {
         let host = &self.hosts[node];
         let current = match from {
             Proc::App => host.app.run,
             _ => host.engine_run,
         };
-        // What was said by one that is no more is worth nothing.
+        // Ignore reports from a previous run of the process.
         if current == run {
-            self.take_in_disk(node);
+            self.sync_disk_state(node);
             self.drive(node, input);
         }
     }
 
-    /// Through the daemon; without one nobody hears.
-    pub fn order(&mut self, node: usize, command: Command) {
+    /// Issues an operator command. It has no effect if the node's daemon is not running.
+    pub fn issue_command(&mut self, node: usize, command: Command) {
         let host = &mut self.hosts[node];
         if host.daemon.is_none() {
             return;
         }
         match command {
-            Command::Start => host.disk.wanted = true,
-            Command::Stop | Command::StopAll => host.disk.wanted = false,
+            Command::Start => host.disk.started = true,
+            Command::Stop | Command::StopAll => host.disk.started = false,
             Command::Failover(on) => host.disk.failover = on,
             _ => {}
         }
-        self.log.story(self.now, "operator", || {
-            format!("{command:?} on {}", name(node))
+        self.log.info(self.now, "operator", || {
+            format!("{command:?} on {}", node_name(node))
         });
         self.drive(node, Input::Event(Event::Command(command)));
         if let Some(refusal) = self.hosts[node]
             .daemon
             .as_mut()
-            .and_then(|daemon| daemon.controller.refusal())
+            .and_then(|daemon| daemon.controller.take_refusal())
         {
-            self.log
-                .story(self.now, name(node), || format!("refuses: {}", refusal.why));
+            self.log.info(self.now, node_name(node), || {
+                format!("refuses the command: {}", refusal.reason)
+            });
         }
     }
 
@@ -206,14 +211,15 @@ impl World {
         host.boot += 1;
         host.summarize(self.config.durable);
         let boot = host.boot;
-        self.log.story(self.now, name(node), || "boots".into());
+        self.log.info(self.now, node_name(node), || "boots".into());
         self.queue
-            .push(self.now + BOOT, Happening::DaemonStart { node, boot });
+            .push(self.now + BOOT_TIME, SimEvent::DaemonStart { node, boot });
     }
 
-    /// All processes end at once, and with `loses` what was not flushed is gone. `put_back`: the disk is the snapshot's.
-    pub fn power_off(&mut self, node: usize, loses: bool, put_back: bool) {
-        let chance = Ops::from(self.rng.number()) << 64 | Ops::from(self.rng.number());
+    /// Kills all processes of the node at once. With `loses_unflushed`, a random part of the
+    /// unflushed data is lost. With `roll_back`, the disk reverts to its snapshot.
+    pub fn power_off(&mut self, node: usize, loses_unflushed: bool, roll_back: bool) {
+        let survivors = Ops::from(self.rng.next_u64()) << 64 | Ops::from(self.rng.next_u64());
         let host = &mut self.hosts[node];
         if !host.up {
             return;
@@ -222,94 +228,105 @@ impl World {
         (host.daemon, host.engine) = (None, None);
         host.app.state = AppState::Down;
         host.app.run = host.next_run();
-        host.paused = [0; 3];
+        host.paused_until = [0; 3];
         host.addresses = false;
         host.fence = None;
         let data = &mut host.disk.data;
-        if loses {
-            data.has = data.stable | data.has & chance;
+        if loses_unflushed {
+            data.applied = data.stable | data.applied & survivors;
         }
         data.flush();
-        // Whether anything was lost cannot be told afterwards: what was not fsynced does not count any more.
-        let left = data.has;
-        self.ledger.power_cut(node, left);
-        if put_back && let Some((identity, session, data)) = self.hosts[node].snapshot.clone() {
+        // A node cannot know whether anything was lost, so operations that were not fsynced no
+        // longer count as valid copies.
+        let surviving = data.applied;
+        self.ledger.power_cut(node, surviving);
+        if roll_back && let Some((identity, session, data)) = self.hosts[node].snapshot.clone() {
             let host = &mut self.hosts[node];
-            host.doubtful = true;
+            host.rolled_back = true;
             (host.disk.identity, host.disk.session, host.disk.data) = (identity, session, data);
             host.summarize(self.config.durable);
-            self.ledger.put_back(node, data.has);
+            self.ledger.roll_back(node, data.applied);
         }
-        self.trouble = self.now;
+        self.last_fault_at = self.now;
     }
 
     pub fn kill_daemon(&mut self, node: usize, respawn: bool) {
         let host = &mut self.hosts[node];
         if host.daemon.take().is_some() && respawn {
             let boot = host.boot;
-            self.queue
-                .push(self.now + RESPAWN, Happening::DaemonStart { node, boot });
+            self.queue.push(
+                self.now + RESPAWN_DELAY,
+                SimEvent::DaemonStart { node, boot },
+            );
         }
-        self.trouble = self.now;
+        self.last_fault_at = self.now;
     }
 
-    /// A node went on alone: its engine's generation has begun.
-    pub fn begins(&mut self, node: usize) {
-        let parted = self.may_part();
-        self.log.detail(self.now, name(node), || {
-            "begins a generation of its own".into()
+    /// Records that the node's engine has started a degraded generation, and checks its data.
+    pub fn on_generation_started(&mut self, node: usize) {
+        let may_diverge = self.may_split_brain();
+        self.log.detail(self.now, node_name(node), || {
+            "starts a new generation".into()
         });
-        let has = self.hosts[node].disk.data.has;
+        let has = self.hosts[node].disk.data.applied;
         let peer = &self.hosts[1 - node];
-        let newer = peer.disk.replica.data == cluster::replica::Data::Uptodate
-            && peer.disk.wanted
+        let newer = peer.disk.replica.data == cluster::replica::DataState::Uptodate
+            && peer.disk.started
             && !peer.disk.replica.rebooted;
-        let alone = peer.daemon.is_none() || !newer || !self.net.whole();
-        if std::mem::take(&mut self.hosts[node].doubtful) && alone {
-            self.ledger.unnoticed(node, has);
+        let alone = peer.daemon.is_none() || !newer || !self.net.is_connected();
+        if std::mem::take(&mut self.hosts[node].rolled_back) && alone {
+            self.ledger.excuse_undetected_rollback(node, has);
         }
-        let broken = self.ledger.begins(node, has, parted);
-        self.broken(node, broken);
+        let violation = self.ledger.begin_generation(node, has, may_diverge);
+        self.report_violation(node, violation);
     }
 
-    /// Where nothing remembers, nodes that do not hear each other may both go on.
-    pub fn may_part(&self) -> bool {
+    /// Returns true if a split brain is permitted now: the quorum keeps no records, and the nodes
+    /// are or recently were unable to communicate.
+    pub fn may_split_brain(&self) -> bool {
         if self.config.policy.arbitrates_by_fencing && !self.accepted {
             return false;
         }
         let grace = self.config.policy.profile.promote.as_millis() as Ms * 10;
         let alive = |host: &Host| {
-            host.up && host.daemon.is_some() && host.paused.iter().all(|&until| until <= self.now)
+            host.up
+                && host.daemon.is_some()
+                && host.paused_until.iter().all(|&until| until <= self.now)
         };
-        let well = self.net.whole()
+        let is_healthy = self.net.is_connected()
             && self.net.loss == 0
-            && self.net.slow == 0
+            && self.net.max_delay == 0
             && self.hosts.iter().all(alive);
-        !self.config.policy.kind.remembers()
-            && (!well || self.now.saturating_sub(self.trouble) < grace)
+        !self.config.policy.kind.keeps_records()
+            && (!is_healthy || self.now.saturating_sub(self.last_fault_at) < grace)
     }
 
-    pub fn broken(&mut self, node: usize, broken: Option<(Rule, Ops)>) {
-        if let Some((rule, ops)) = broken {
-            let list: Vec<String> = (0..MOST_OPS)
+    pub fn report_violation(&mut self, node: usize, violation: Option<(Rule, Ops)>) {
+        if let Some((rule, ops)) = violation {
+            let list: Vec<String> = (0..MAX_OPS)
                 .filter(|&op| ops >> op & 1 == 1)
                 .map(|op| op.to_string())
                 .collect();
-            let what = match rule {
-                Rule::TwoHistories => "acknowledges in a history without acknowledged operations",
-                Rule::Stale => "begins to serve without acknowledged operations",
-                Rule::HalfCopy => "begins to serve half a copy; missing",
-                Rule::NotKept => "throws acknowledged operations away",
-                Rule::NotEqual => "is in sync without acknowledged operations",
+            let event = match rule {
+                Rule::SplitBrain => {
+                    "acknowledges writes in a history that lacks acknowledged operations"
+                }
+                Rule::Stale => "starts serving without acknowledged operations",
+                Rule::Inconsistent => "starts serving an inconsistent copy; missing",
+                Rule::NoConflictCopy => "discards acknowledged operations without a conflict copy",
+                Rule::NotEqual => "is in sync but lacks acknowledged operations",
                 _ => "has lost acknowledged operations",
             };
-            self.fail(rule, format!("{} {what}: {}", name(node), list.join(" ")));
+            self.fail(
+                rule,
+                format!("{} {event}: {}", node_name(node), list.join(" ")),
+            );
         }
     }
 
     pub fn fail(&mut self, rule: Rule, text: String) {
         if self.failure.is_none() {
-            self.log.story(self.now, "JUDGE", || text.clone());
+            self.log.info(self.now, "CHECKER", || text.clone());
             self.failure = Some(Failure {
                 rule,
                 at: self.now,
@@ -319,16 +336,16 @@ impl World {
     }
 }
 
-fn process_of(what: &Happening) -> Option<(usize, usize)> {
-    match *what {
-        Happening::DaemonTick { node, .. }
-        | Happening::Told { node, .. }
-        | Happening::Order { node, .. }
-        | Happening::Check { node, .. } => Some((node, 0)),
-        Happening::EngineTick { node, .. } | Happening::EngineUp { node, .. } => Some((node, 1)),
-        Happening::Write { node, .. }
-        | Happening::AppStarted { node, .. }
-        | Happening::AppStopped { node, .. } => Some((node, 2)),
+fn process_of(event: &SimEvent) -> Option<(usize, usize)> {
+    match *event {
+        SimEvent::DaemonTick { node, .. }
+        | SimEvent::Report { node, .. }
+        | SimEvent::Operator { node, .. }
+        | SimEvent::Check { node, .. } => Some((node, 0)),
+        SimEvent::EngineTick { node, .. } | SimEvent::EngineUp { node, .. } => Some((node, 1)),
+        SimEvent::Write { node, .. }
+        | SimEvent::AppStarted { node, .. }
+        | SimEvent::AppStopped { node, .. } => Some((node, 2)),
         _ => None,
     }
 }

@@ -1,4 +1,4 @@
-//! One thread of a storm.
+//! One thread of a storm, which makes random changes.
 
 use super::Shape;
 use crate::files::pattern;
@@ -14,8 +14,8 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-/// What no plain directory answers.
-const NEVER: &[Errno] = &[
+/// The errors that a plain directory never returns for these operations.
+const MOUNT_ERRORS: &[Errno] = &[
     Errno::IO,
     Errno::STALE,
     Errno::NOTCONN,
@@ -24,13 +24,14 @@ const NEVER: &[Errno] = &[
     Errno::BADF,
 ];
 
-/// Whether no plain directory answers this: the mount is gone or broken.
-pub fn is_never(why: &io::Error) -> bool {
-    why.raw_os_error()
-        .is_some_and(|errno| NEVER.contains(&Errno::from_raw_os_error(errno)))
+/// Returns true for an error that a plain directory never returns, which means that the mount is
+/// gone or broken.
+pub fn is_mount_error(err: &io::Error) -> bool {
+    err.raw_os_error()
+        .is_some_and(|errno| MOUNT_ERRORS.contains(&Errno::from_raw_os_error(errno)))
 }
 
-/// Removes a tree in an order that is the same everywhere, up to the first thing that refuses.
+/// Removes a tree in a deterministic order, and stops at the first error.
 fn remove_all(path: &Path) -> io::Result<()> {
     let mut names = fs::read_dir(path)?
         .map(|entry| Ok(entry?.file_name()))
@@ -47,9 +48,11 @@ fn remove_all(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Opens what may be a FIFO. The mount refuses locked files at the first change only (docs/semantics.md): here they are
-/// refused at once, so that it goes the same way everywhere.
-fn writable(path: PathBuf) -> io::Result<File> {
+/// Opens a path for writing without blocking, because it may be a FIFO.
+///
+/// The mount rejects immutable and append-only files only at the first change (docs/semantics.md).
+/// They are rejected here immediately, so that the mount and a plain directory behave alike.
+fn open_for_writing(path: PathBuf) -> io::Result<File> {
     let file = OpenOptions::new()
         .write(true)
         .custom_flags(libc::O_NONBLOCK)
@@ -61,7 +64,7 @@ fn writable(path: PathBuf) -> io::Result<File> {
     Ok(file)
 }
 
-fn writable_new(path: &Path) -> io::Result<File> {
+fn create_for_writing(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .write(true)
         .create(true)
@@ -70,119 +73,121 @@ fn writable_new(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Makes random changes below a directory. Two with the same seed make the same changes in equal trees.
+/// Makes random changes under a directory. Two actors with the same seed make the same changes in
+/// equal trees.
 pub struct Actor {
     root: PathBuf,
     shape: Shape,
     rng: Rng,
     data: Vec<u8>,
-    /// The last path that was chosen.
-    last: PathBuf,
-    /// A file that stays open whatever becomes of its name.
+    /// The most recently chosen path.
+    last_path: PathBuf,
+    /// A file that stays open even if it is renamed or removed.
     held: Option<File>,
 }
 
 impl Actor {
-    /// An actor on the tree at `root`.
+    /// Creates an actor for the tree at `root`.
     pub fn new(root: PathBuf, shape: Shape, rng: Rng) -> Actor {
         Actor {
             root,
             shape,
             rng,
             data: pattern(256 * 1024),
-            last: PathBuf::new(),
+            last_path: PathBuf::new(),
             held: None,
         }
     }
 
-    fn file(&mut self) -> PathBuf {
-        self.last = self.shape.file(&mut self.rng);
-        self.root.join(&self.last)
+    fn pick_file(&mut self) -> PathBuf {
+        self.last_path = self.shape.random_file(&mut self.rng);
+        self.root.join(&self.last_path)
     }
 
-    fn directory(&mut self) -> PathBuf {
-        self.last = self.shape.directory(&mut self.rng);
-        self.root.join(&self.last)
+    fn pick_directory(&mut self) -> PathBuf {
+        self.last_path = self.shape.random_directory(&mut self.rng);
+        self.root.join(&self.last_path)
     }
 
-    fn any(&mut self) -> PathBuf {
+    fn pick_path(&mut self) -> PathBuf {
         if self.rng.one_in(3) {
-            self.directory()
+            self.pick_directory()
         } else {
-            self.file()
+            self.pick_file()
         }
     }
 
-    /// Makes one change, or fails in making it.
+    /// Attempts one change. Panics only on an error that indicates a broken mount.
     pub(super) fn act(&mut self) {
-        let (kind, done) = self.try_act();
-        if let Err(why) = done {
-            assert!(!is_never(&why), "change {kind}: {why}");
+        let (kind, result) = self.try_act();
+        if let Err(err) = result {
+            assert!(!is_mount_error(&err), "change {kind}: {err}");
         }
     }
 
-    /// Makes one change; gives its kind and what it came to.
+    /// Attempts one change, and returns its kind and result.
     pub fn try_act(&mut self) -> (u64, io::Result<()>) {
-        // How many choices a change makes depends on where it fails: the next one does not.
+        // Use a separate generator. The number of random choices depends on where a change fails,
+        // which must not affect the next change.
         let mut after = self.rng.clone();
-        self.rng = Rng::new(after.number());
+        self.rng = Rng::new(after.next_u64());
         let kind = self.rng.below(24);
-        let done = self.change(kind);
+        let result = self.apply_change(kind);
         self.rng = after;
-        (kind, done)
+        (kind, result)
     }
 
-    /// The last path that was chosen, from the root.
-    pub fn last(&self) -> &Path {
-        &self.last
+    /// Returns the most recently chosen path, relative to the root.
+    pub fn last_path(&self) -> &Path {
+        &self.last_path
     }
 
-    /// The tree is elsewhere from now on, and nothing in it is open.
+    /// Continues with the tree at `root`, and closes the held file.
     pub fn move_to(&mut self, root: PathBuf) {
         self.root = root;
         self.held = None;
     }
 
-    fn change(&mut self, kind: u64) -> io::Result<()> {
+    fn apply_change(&mut self, kind: u64) -> io::Result<()> {
         match kind {
-            0 | 1 => fs::rename(self.file(), self.file()),
-            2 => fs::rename(self.directory(), self.directory()),
+            0 | 1 => fs::rename(self.pick_file(), self.pick_file()),
+            2 => fs::rename(self.pick_directory(), self.pick_directory()),
             3 => Ok(renameat_with(
                 CWD,
-                self.any(),
+                self.pick_path(),
                 CWD,
-                self.any(),
+                self.pick_path(),
                 RenameFlags::EXCHANGE,
             )?),
-            4 => fs::rename(self.directory(), self.file()),
-            5 | 6 => fs::remove_file(self.file()),
+            4 => fs::rename(self.pick_directory(), self.pick_file()),
+            5 | 6 => fs::remove_file(self.pick_file()),
             7 => self.remove_directory(),
-            8 | 9 => fs::hard_link(self.file(), self.file()),
+            8 | 9 => fs::hard_link(self.pick_file(), self.pick_file()),
             10 | 11 => self.create(),
             12 => Ok(mkdirat(
                 CWD,
-                self.any(),
+                self.pick_path(),
                 Mode::from_raw_mode(0o700 + self.rng.below(64) as u32),
             )?),
             13 => {
-                let file = self.file();
-                writable(file)?.set_len(self.rng.below(200_000))
+                let file = self.pick_file();
+                open_for_writing(file)?.set_len(self.rng.below(200_000))
             }
-            14 => self.layout(),
+            14 => self.change_layout(),
             15 => self.write(),
-            16 => self.big(),
-            17 => self.attributes(),
-            18 => self.xattr(),
-            19 => self.acl(),
-            20 => self.flags(),
-            21 => self.special(),
+            16 => self.change_big_file(),
+            17 => self.change_attributes(),
+            18 => self.change_xattr(),
+            19 => self.change_acl(),
+            20 => self.change_flags(),
+            21 => self.create_special(),
             22 => self.publish(),
-            _ => self.hold(),
+            _ => self.write_held_file(),
         }
     }
 
     fn remove_directory(&mut self) -> io::Result<()> {
-        let dir = self.directory();
+        let dir = self.pick_directory();
         if self.rng.one_in(30) {
             return remove_all(&dir);
         }
@@ -190,26 +195,26 @@ impl Actor {
     }
 
     fn create(&mut self) -> io::Result<()> {
-        let file = File::create_new(self.file())?;
+        let file = File::create_new(self.pick_file())?;
         let size = self.rng.below(20_000) as usize;
         file.write_all_at(&self.data[..size], self.rng.below(3) * 40_000)
     }
 
     fn write(&mut self) -> io::Result<()> {
-        let path = self.file();
-        let file = writable(path)?;
+        let path = self.pick_file();
+        let file = open_for_writing(path)?;
         let size = 1 + self.rng.below(100_000) as usize;
         let from = self.rng.below((self.data.len() - size) as u64) as usize;
         file.write_all_at(&self.data[from..from + size], self.rng.below(100_000))
     }
 
-    fn layout(&mut self) -> io::Result<()> {
+    fn change_layout(&mut self) -> io::Result<()> {
         let path = if self.rng.one_in(4) {
             self.root.join("big")
         } else {
-            self.file()
+            self.pick_file()
         };
-        let file = writable(path)?;
+        let file = open_for_writing(path)?;
         let (offset, length) = (self.rng.below(40) * 4096, (1 + self.rng.below(20)) * 4096);
         let flags = if self.shape.allocate {
             self.rng.pick(&[
@@ -223,14 +228,14 @@ impl Actor {
         Ok(fallocate(&file, flags, offset, length)?)
     }
 
-    /// Changes in the middle of the big file.
-    fn big(&mut self) -> io::Result<()> {
-        let file = writable(self.root.join("big"))?;
+    /// Writes, truncates or punches a hole at a random offset of the big file.
+    fn change_big_file(&mut self) -> io::Result<()> {
+        let file = open_for_writing(self.root.join("big"))?;
         let size = file.metadata()?.len().max(1 << 20);
-        let at = self.rng.below(size);
-        let aligned = at & !0xfff;
+        let offset = self.rng.below(size);
+        let aligned = offset & !0xfff;
         match self.rng.below(40) {
-            0 => file.set_len(at),
+            0 => file.set_len(offset),
             1 => file.set_len(self.shape.big),
             2..=9 => Ok(fallocate(
                 &file,
@@ -238,12 +243,12 @@ impl Actor {
                 aligned,
                 200_000,
             )?),
-            _ => file.write_all_at(&self.data[..1 + self.rng.below(200_000) as usize], at),
+            _ => file.write_all_at(&self.data[..1 + self.rng.below(200_000) as usize], offset),
         }
     }
 
-    fn attributes(&mut self) -> io::Result<()> {
-        let path = self.any();
+    fn change_attributes(&mut self) -> io::Result<()> {
+        let path = self.pick_path();
         match self.rng.below(3) {
             0 => fs::set_permissions(
                 path,
@@ -268,8 +273,8 @@ impl Actor {
         }
     }
 
-    fn xattr(&mut self) -> io::Result<()> {
-        let (path, name) = (self.any(), format!("user.x{}", self.rng.below(3)));
+    fn change_xattr(&mut self) -> io::Result<()> {
+        let (path, name) = (self.pick_path(), format!("user.x{}", self.rng.below(3)));
         if self.rng.one_in(3) {
             return Ok(lremovexattr(path, name)?);
         }
@@ -282,9 +287,9 @@ impl Actor {
         )?)
     }
 
-    fn acl(&mut self) -> io::Result<()> {
+    fn change_acl(&mut self) -> io::Result<()> {
         let (path, name) = (
-            self.any(),
+            self.pick_path(),
             self.rng
                 .pick(&["system.posix_acl_access", "system.posix_acl_default"]),
         );
@@ -292,7 +297,7 @@ impl Actor {
             return Ok(lremovexattr(path, name)?);
         }
         let user = self.rng.below(5) as u32;
-        // Owner, a user, group, mask, others.
+        // The entries for the owner, a named user, the group, the mask and others.
         let entries = [
             (0x01, 7, u32::MAX),
             (0x02, 5, user),
@@ -308,10 +313,11 @@ impl Actor {
         Ok(lsetxattr(path, name, &value, XattrFlags::empty())?)
     }
 
-    /// Flags for a moment or for longer.
-    fn flags(&mut self) -> io::Result<()> {
-        let path = self.any();
-        // An engine that is being started at this moment must not inherit it: it would hold the mount.
+    /// Toggles an inode flag, and usually restores the previous flags without the locking ones.
+    fn change_flags(&mut self) -> io::Result<()> {
+        let path = self.pick_path();
+        // Use `O_CLOEXEC`. An engine that is starting concurrently would otherwise inherit the
+        // descriptor and keep the mount busy.
         let fd = open(
             path,
             OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC,
@@ -331,8 +337,8 @@ impl Actor {
         Ok(())
     }
 
-    fn special(&mut self) -> io::Result<()> {
-        let path = self.file();
+    fn create_special(&mut self) -> io::Result<()> {
+        let path = self.pick_file();
         match self.rng.below(3) {
             0 => symlink(format!("to-{}", self.rng.below(3)), path),
             1 => Ok(mknodat(
@@ -352,24 +358,24 @@ impl Actor {
         }
     }
 
-    /// A new file takes an old one's place; the old one may have other names.
+    /// Replaces a file with a new one by rename. Either may have other hard links.
     fn publish(&mut self) -> io::Result<()> {
-        let (new, old) = (self.file().with_extension("tmp"), self.file());
-        writable_new(&new)?.write_all_at(&self.data[..self.rng.below(5000) as usize], 0)?;
+        let (new, old) = (self.pick_file().with_extension("tmp"), self.pick_file());
+        create_for_writing(&new)?.write_all_at(&self.data[..self.rng.below(5000) as usize], 0)?;
         if self.rng.one_in(2) {
-            fs::hard_link(&new, self.file())?;
+            fs::hard_link(&new, self.pick_file())?;
         }
         fs::rename(new, old)
     }
 
-    /// Writes through a descriptor that was opened long ago.
-    fn hold(&mut self) -> io::Result<()> {
+    /// Writes through a long-lived descriptor, and sometimes opens another file instead.
+    fn write_held_file(&mut self) -> io::Result<()> {
         if let Some(file) = &self.held {
             file.write_all_at(&self.data[..5000], self.rng.below(50_000))?;
         }
         if self.rng.one_in(3) {
             self.held = None;
-            self.held = Some(writable(self.file())?);
+            self.held = Some(open_for_writing(self.pick_file())?);
         }
         Ok(())
     }

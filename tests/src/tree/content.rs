@@ -1,12 +1,13 @@
-//! Compares the bytes and the holes of two files.
+//! Compares the content and the holes of two files.
 
 use super::scan::{Name, Tree, open_file};
 use rustix::fs::{SeekFrom, fstat, seek};
 use rustix::io::{Errno, pread};
 use std::os::fd::{AsFd, OwnedFd};
 
-/// Holes of this size, at multiples of it, stay holes.
-const HOLE: u64 = 64 * 1024;
+/// The granularity in bytes at which holes are compared. Aligned holes of this size must be
+/// preserved.
+const HOLE_GRANULARITY: u64 = 64 * 1024;
 
 pub fn compare(
     left: &Tree,
@@ -18,41 +19,44 @@ pub fn compare(
     let size = fstat(&files[0])?.st_size as u64;
     let data = [data_blocks(&files[0], size)?, data_blocks(&files[1], size)?];
     let mut lines = Vec::new();
-    for block in 0..size.div_ceil(HOLE) {
-        let here = [&data[0], &data[1]].map(|blocks| blocks[block as usize]);
-        let whole = (block + 1) * HOLE <= size;
-        if whole && !ignore_holes && here[0] != here[1] {
-            let side = if here[0] { "right" } else { "left" };
-            lines.push(format!("a hole at {} on the {side} only", block * HOLE));
+    for block in 0..size.div_ceil(HOLE_GRANULARITY) {
+        let has_data = [&data[0], &data[1]].map(|blocks| blocks[block as usize]);
+        let is_full_block = (block + 1) * HOLE_GRANULARITY <= size;
+        if is_full_block && !ignore_holes && has_data[0] != has_data[1] {
+            let side = if has_data[0] { "right" } else { "left" };
+            lines.push(format!(
+                "a hole at {} on the {side} only",
+                block * HOLE_GRANULARITY
+            ));
         }
-        if (here[0] || here[1])
-            && let Some(at) = first_difference(&files, block * HOLE)?
+        if (has_data[0] || has_data[1])
+            && let Some(offset) = first_difference(&files, block * HOLE_GRANULARITY)?
         {
-            lines.push(format!("content at byte {at}"));
+            lines.push(format!("content at byte {offset}"));
             break;
         }
     }
     Ok(lines)
 }
 
-/// For every block of `HOLE` bytes: does it hold data?
+/// Returns whether each block of `HOLE_GRANULARITY` bytes contains data.
 fn data_blocks(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> {
-    let mut blocks = vec![false; size.div_ceil(HOLE) as usize];
-    let mut at = 0;
-    while at < size {
-        let start = match seek(file, SeekFrom::Data(at)) {
+    let mut blocks = vec![false; size.div_ceil(HOLE_GRANULARITY) as usize];
+    let mut offset = 0;
+    while offset < size {
+        let start = match seek(file, SeekFrom::Data(offset)) {
             Ok(start) => start,
             Err(Errno::NXIO) => break,
             Err(e) => return Err(e),
         };
         let end = seek(file, SeekFrom::Hole(start))?.min(size);
-        let last = end.saturating_sub(1) / HOLE;
+        let last = end.saturating_sub(1) / HOLE_GRANULARITY;
         blocks
             .iter_mut()
             .take(last as usize + 1)
-            .skip((start / HOLE) as usize)
+            .skip((start / HOLE_GRANULARITY) as usize)
             .for_each(|b| *b = true);
-        at = end.max(start + 1);
+        offset = end.max(start + 1);
     }
     Ok(blocks)
 }
@@ -68,7 +72,7 @@ fn first_difference(files: &[OwnedFd; 2], start: u64) -> Result<Option<u64>, Err
 }
 
 fn read_block(file: &OwnedFd, start: u64) -> Result<Vec<u8>, Errno> {
-    let mut block = vec![0; HOLE as usize];
+    let mut block = vec![0; HOLE_GRANULARITY as usize];
     let mut filled = 0;
     while filled < block.len() {
         match pread(file.as_fd(), &mut block[filled..], start + filled as u64)? {

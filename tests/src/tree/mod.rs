@@ -1,86 +1,92 @@
-//! Are two directories equal, in everything that is promised?
+//! Compares two directory trees in every property that replication guarantees. It shares no code
+//! with the product.
 //!
-//! Compared: names, types, content, modes, owners, mtime to the nanosecond, extended attributes
-//! with ACLs, hard-link structure, symlink targets, device numbers, inode flags, holes. Not
-//! compared: atime, ctime, btime, inode numbers, sizes of directories, allocation, and the
-//! product's own hidden directory. Shares no code with the product.
+//! It compares names, types, content, modes, owners, mtime in nanoseconds, extended attributes
+//! including ACLs, hard links, symlink targets, device numbers, inode flags and holes. It ignores
+//! atime, ctime, btime, inode numbers, directory sizes, allocation and the `.understudy` directory.
 
 mod content;
 mod scan;
 
 pub use scan::{Entry, Kind};
-use scan::{Name, show};
+use scan::{Name, display_path};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Nobody reads more differences than this.
-const MOST: usize = 100;
+/// The maximum number of differences that are reported.
+const MAX_DIFFERENCES: usize = 100;
 
-/// What a comparison leaves out; everything is compared by default.
+/// The properties that a comparison skips. By default, none are skipped.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ignore {
-    /// For two trees that were changed one after the other.
+    /// Skip modification times, for trees that were changed at different times.
     pub mtime: bool,
-    /// For file systems that lay out files differently.
+    /// Skip holes, for file systems that lay out files differently.
     pub holes: bool,
 }
 
-/// What differs between two trees, a line each; empty if they are equal.
+/// Returns one line for each difference between two trees. The result is empty if they are equal.
 pub fn differences(left: &Path, right: &Path, ignore: &Ignore) -> Vec<String> {
-    let mut found = Found::default();
+    let mut report = DifferenceList::default();
     let trees = [left, right].map(|root| {
         scan::scan(root).unwrap_or_else(|e| {
-            found.say(format!("{}: {e}", root.display()));
+            report.push(format!("{}: {e}", root.display()));
             scan::Tree::default()
         })
     });
-    if found.lines.is_empty() {
-        compare(&trees[0], &trees[1], ignore, &mut found);
+    if report.lines.is_empty() {
+        compare(&trees[0], &trees[1], ignore, &mut report);
     }
-    found.lines
+    report.lines
 }
 
 #[derive(Default)]
-struct Found {
+struct DifferenceList {
     lines: Vec<String>,
 }
 
-impl Found {
-    fn say(&mut self, line: String) {
-        if self.lines.len() < MOST {
+impl DifferenceList {
+    fn push(&mut self, line: String) {
+        if self.lines.len() < MAX_DIFFERENCES {
             self.lines.push(line);
         }
     }
 }
 
-fn compare(left: &scan::Tree, right: &scan::Tree, ignore: &Ignore, found: &mut Found) {
+fn compare(left: &scan::Tree, right: &scan::Tree, ignore: &Ignore, report: &mut DifferenceList) {
     for name in left
         .entries
         .keys()
         .filter(|name| !right.entries.contains_key(*name))
     {
-        found.say(format!("{}: only on the left", show(name)));
+        report.push(format!("{}: only on the left", display_path(name)));
     }
     for name in right
         .entries
         .keys()
         .filter(|name| !left.entries.contains_key(*name))
     {
-        found.say(format!("{}: only on the right", show(name)));
+        report.push(format!("{}: only on the right", display_path(name)));
     }
     for (name, l) in &left.entries {
         if let Some(r) = right.entries.get(name) {
-            compare_entries(name, l, r, ignore, found);
+            compare_entries(name, l, r, ignore, report);
         }
     }
-    compare_links(left, right, found);
-    compare_contents(left, right, ignore, found);
+    compare_links(left, right, report);
+    compare_contents(left, right, ignore, report);
 }
 
-fn compare_entries(name: &Name, l: &Entry, r: &Entry, ignore: &Ignore, found: &mut Found) {
-    let mut differ = |what: &str, l: String, r: String| {
+fn compare_entries(
+    name: &Name,
+    l: &Entry,
+    r: &Entry,
+    ignore: &Ignore,
+    report: &mut DifferenceList,
+) {
+    let mut differ = |property: &str, l: String, r: String| {
         if l != r {
-            found.say(format!("{}: {what}: {l} | {r}", show(name)));
+            report.push(format!("{}: {property}: {l} | {r}", display_path(name)));
         }
     };
     differ("type", format!("{:?}", l.kind), format!("{:?}", r.kind));
@@ -117,8 +123,8 @@ fn compare_entries(name: &Name, l: &Entry, r: &Entry, ignore: &Ignore, found: &m
     }
 }
 
-/// Names that are one object on one side must be one object on the other.
-fn compare_links(left: &scan::Tree, right: &scan::Tree, found: &mut Found) {
+/// Checks that names which are hard links to one object in one tree are also linked in the other.
+fn compare_links(left: &scan::Tree, right: &scan::Tree, report: &mut DifferenceList) {
     for (these, those, side) in [(left, right, "left"), (right, left, "right")] {
         let mut first: BTreeMap<(u64, u64), &Name> = BTreeMap::new();
         for (name, entry) in these
@@ -131,32 +137,37 @@ fn compare_links(left: &scan::Tree, right: &scan::Tree, found: &mut Found) {
                 continue;
             };
             if a.inode != b.inode {
-                found.say(format!(
+                report.push(format!(
                     "{}: hard link of {} only on the {side}",
-                    show(name),
-                    show(known)
+                    display_path(name),
+                    display_path(known)
                 ));
             }
         }
     }
 }
 
-fn compare_contents(left: &scan::Tree, right: &scan::Tree, ignore: &Ignore, found: &mut Found) {
-    let mut done = std::collections::BTreeSet::new();
+fn compare_contents(
+    left: &scan::Tree,
+    right: &scan::Tree,
+    ignore: &Ignore,
+    report: &mut DifferenceList,
+) {
+    let mut compared = std::collections::BTreeSet::new();
     for (name, l) in &left.entries {
         let Some(r) = right.entries.get(name) else {
             continue;
         };
         let both_files = l.kind == Kind::File && r.kind == Kind::File;
-        // Hard links of one object hold one content; it is read once.
-        if !both_files || l.size != r.size || !done.insert((l.inode, r.inode)) {
+        // Hard links share their content, so it is compared only once.
+        if !both_files || l.size != r.size || !compared.insert((l.inode, r.inode)) {
             continue;
         }
         match content::compare(left, right, name, ignore.holes) {
             Ok(lines) => lines
                 .into_iter()
-                .for_each(|line| found.say(format!("{}: {line}", show(name)))),
-            Err(e) => found.say(format!("{}: cannot be compared: {e}", show(name))),
+                .for_each(|line| report.push(format!("{}: {line}", display_path(name)))),
+            Err(e) => report.push(format!("{}: cannot be compared: {e}", display_path(name))),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Reads everything but contents of one tree. Walks by descriptors, so that paths may be long.
+//! Reads the metadata of a tree, without file content. The walk uses directory descriptors, so
+//! paths may be arbitrarily long.
 
 use rustix::fs::{
     AtFlags, Dir, FileType, IFlags, Mode, OFlags, ioctl_getflags, lgetxattr, llistxattr, open,
@@ -11,13 +12,13 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// The product's own directory at the root of a replica.
-const HIDDEN: &[u8] = b".understudy";
+/// The product's metadata directory at the root of a replica.
+const META_DIR: &[u8] = b".understudy";
 
-/// Components from the root; empty for the root itself.
+/// A path as its components from the root. It is empty for the root itself.
 pub type Name = Vec<CString>;
 
-/// Type of an object.
+/// The type of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     File,
@@ -30,16 +31,17 @@ pub enum Kind {
     Unknown,
 }
 
-/// One name and the object behind it.
+/// The metadata of one directory entry.
 #[derive(Debug)]
 pub struct Entry {
     pub kind: Kind,
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    /// Links of anything but directories (theirs count subdirectories on some file systems only).
+    /// The link count, or 0 for directories, whose count includes subdirectories only on some file
+    /// systems.
     pub links: u64,
-    /// Content size; 0 for directories.
+    /// The size in bytes, or 0 for directories.
     pub size: u64,
     pub rdev: u64,
     pub mtime: (i64, u64),
@@ -49,7 +51,7 @@ pub struct Entry {
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// A tree.
+/// The metadata of a whole tree.
 #[derive(Default)]
 pub struct Tree {
     pub root: Option<OwnedFd>,
@@ -67,7 +69,8 @@ pub fn scan(root: &Path) -> Result<Tree, Errno> {
         root: None,
         entries: BTreeMap::new(),
     };
-    tree.entries.insert(Name::new(), entry(fd.as_fd(), c".")?);
+    tree.entries
+        .insert(Name::new(), read_entry(fd.as_fd(), c".")?);
     walk(fd.as_fd(), &Name::new(), &mut tree)?;
     tree.root = Some(fd);
     Ok(tree)
@@ -76,20 +79,20 @@ pub fn scan(root: &Path) -> Result<Tree, Errno> {
 fn walk(dir: BorrowedFd<'_>, name: &Name, tree: &mut Tree) -> Result<(), Errno> {
     for item in Dir::read_from(dir)? {
         let item = item?;
-        let last = item.file_name();
-        let bytes = last.to_bytes();
-        if bytes == b"." || bytes == b".." || (name.is_empty() && bytes == HIDDEN) {
+        let file_name = item.file_name();
+        let bytes = file_name.to_bytes();
+        if bytes == b"." || bytes == b".." || (name.is_empty() && bytes == META_DIR) {
             continue;
         }
         let mut full = name.clone();
-        full.push(last.to_owned());
-        let entry = entry(dir, last)?;
-        let deeper = entry.kind == Kind::Directory;
+        full.push(file_name.to_owned());
+        let entry = read_entry(dir, file_name)?;
+        let is_directory = entry.kind == Kind::Directory;
         tree.entries.insert(full.clone(), entry);
-        if deeper {
+        if is_directory {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             walk(
-                openat(dir, last, flags, Mode::empty())?.as_fd(),
+                openat(dir, file_name, flags, Mode::empty())?.as_fd(),
                 &full,
                 tree,
             )?;
@@ -98,9 +101,9 @@ fn walk(dir: BorrowedFd<'_>, name: &Name, tree: &mut Tree) -> Result<(), Errno> 
     Ok(())
 }
 
-fn entry(dir: BorrowedFd<'_>, name: &CStr) -> Result<Entry, Errno> {
+fn read_entry(dir: BorrowedFd<'_>, name: &CStr) -> Result<Entry, Errno> {
     let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
-    let kind = kind(FileType::from_raw_mode(stat.st_mode));
+    let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
     let directory = kind == Kind::Directory;
     let target = (kind == Kind::Symlink)
         .then(|| readlinkat(dir, name, Vec::new()))
@@ -120,16 +123,16 @@ fn entry(dir: BorrowedFd<'_>, name: &CStr) -> Result<Entry, Errno> {
         mtime: (stat.st_mtime, stat.st_mtime_nsec as u64),
         inode: (stat.st_dev, stat.st_ino),
         flags: if directory || kind == Kind::File {
-            flags(dir, name)
+            user_flags(dir, name)
         } else {
             0
         },
         target,
-        xattrs: xattrs(dir, name)?,
+        xattrs: read_xattrs(dir, name)?,
     })
 }
 
-fn kind(kind: FileType) -> Kind {
+fn kind_of(kind: FileType) -> Kind {
     match kind {
         FileType::RegularFile => Kind::File,
         FileType::Directory => Kind::Directory,
@@ -142,8 +145,9 @@ fn kind(kind: FileType) -> Kind {
     }
 }
 
-/// Flags that users set (`chattr`); the others tell how the file system stores the file.
-fn flags(dir: BorrowedFd<'_>, name: &CStr) -> u32 {
+/// Returns the inode flags that users can set with `chattr`. The other flags only describe how the
+/// file system stores the file.
+fn user_flags(dir: BorrowedFd<'_>, name: &CStr) -> u32 {
     let user =
         IFlags::IMMUTABLE | IFlags::APPEND | IFlags::NODUMP | IFlags::NOATIME | IFlags::DIRSYNC;
     let open = openat(
@@ -156,8 +160,8 @@ fn flags(dir: BorrowedFd<'_>, name: &CStr) -> u32 {
         .map_or(0, |flags| (flags & user).bits())
 }
 
-fn xattrs(dir: BorrowedFd<'_>, name: &CStr) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
-    // There is no call relative to a descriptor; this path stays short whatever the depth.
+fn read_xattrs(dir: BorrowedFd<'_>, name: &CStr) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
+    // The xattr calls have no `*at` variant. This path stays short at any depth.
     let mut path = format!("/proc/self/fd/{}/", dir.as_raw_fd()).into_bytes();
     path.extend_from_slice(name.to_bytes());
     let path = Path::new(OsStr::from_bytes(&path));
@@ -166,27 +170,27 @@ fn xattrs(dir: BorrowedFd<'_>, name: &CStr) -> Result<BTreeMap<Vec<u8>, Vec<u8>>
         Err(Errno::NOTSUP) => 0,
         other => other?,
     };
-    let mut all = BTreeMap::new();
+    let mut attributes = BTreeMap::new();
     for name in names[..length]
         .split(|&b| b == 0)
         .filter(|name| !name.is_empty())
     {
         let mut value = vec![0_u8; 64 * 1024];
-        // xfs shows each ACL a second time, by its own name for it.
+        // XFS lists each ACL a second time under its own attribute name.
         if name.starts_with(b"trusted.SGI_ACL_") {
             continue;
         }
         let length = lgetxattr(path, name, &mut value)?;
         value.truncate(length);
-        all.insert(name.to_vec(), value);
+        attributes.insert(name.to_vec(), value);
     }
-    Ok(all)
+    Ok(attributes)
 }
 
 /// Opens a file of the tree for reading.
 pub fn open_file(tree: &Tree, name: &Name) -> Result<OwnedFd, Errno> {
     let root = tree.root.as_ref().expect("a scanned tree has a root");
-    let (last, parents) = name.split_last().expect("the root is no file");
+    let (file_name, parents) = name.split_last().expect("the name is not the root");
     let mut dir = openat(root, c".", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     for parent in parents {
         dir = openat(
@@ -198,14 +202,14 @@ pub fn open_file(tree: &Tree, name: &Name) -> Result<OwnedFd, Errno> {
     }
     openat(
         &dir,
-        last.as_c_str(),
+        file_name.as_c_str(),
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
         Mode::empty(),
     )
 }
 
-/// A name for people.
-pub fn show(name: &Name) -> String {
+/// Formats a path for messages.
+pub fn display_path(name: &Name) -> String {
     if name.is_empty() {
         return ".".to_owned();
     }

@@ -1,5 +1,5 @@
-//! A host: its own network, mounts, processes and name. It lives as long as its first process, and that one as long as a pipe from
-//! whoever made it.
+//! A simulated host with its own network, mount, PID, IPC and UTS namespaces. It lives as long as
+//! its init process, which exits when the pipe from its creator closes.
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use signal_hook::consts::SIGCHLD;
@@ -11,50 +11,53 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 const NAMESPACES: [&str; 5] = ["--mount", "--uts", "--ipc", "--net", "--pid"];
-/// A process that is being made while its host is paused is found in the next round.
+/// The maximum number of passes that `pause` makes. A process forked during one pass is found by
+/// the next.
 const PAUSE_ROUNDS: usize = 20;
 
-/// Loses its power when it is dropped.
+/// A simulated host. Dropping it powers it off.
 #[derive(Debug)]
 pub struct Host {
-    /// `unshare`, the parent of the first process.
-    holder: Child,
+    /// The `unshare` process, which is the parent of the init process.
+    unshare: Child,
     init: i32,
     was_paused: AtomicBool,
-    kept: bool,
+    detached: bool,
 }
 
 impl Host {
-    /// `first` adds a program that calls [`first_process`], with its arguments.
+    /// Starts a host. `add_init` appends a program that calls [`run_init`], and its arguments.
     ///
     /// # Errors
-    /// `PermissionDenied` if that program did not come up.
-    pub fn start(first: impl FnOnce(&mut Command) -> &mut Command) -> io::Result<Host> {
-        let holder = crate::hold(first(Command::new("unshare").args(NAMESPACES).args([
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-        ])))?;
-        // It is alone there; `/proc/PID/task/PID/children` would need a kernel option.
-        let init = members(&holder, "pid")
+    /// `PermissionDenied` if that program did not start.
+    pub fn start(add_init: impl FnOnce(&mut Command) -> &mut Command) -> io::Result<Host> {
+        let unshare =
+            crate::spawn_unshare(add_init(Command::new("unshare").args(NAMESPACES).args([
+                "--fork",
+                "--kill-child",
+                "--mount-proc",
+            ])))?;
+        // The init process is the only member so far. `/proc/PID/task/PID/children` would require a
+        // kernel option.
+        let init = namespace_members(&unshare, "pid")
             .pop()
             .ok_or(io::ErrorKind::PermissionDenied)?;
         let host = Host {
-            holder,
+            unshare,
             init,
             was_paused: AtomicBool::new(false),
-            kept: false,
+            detached: false,
         };
         crate::run(host.command("ip").args(["link", "set", "lo", "up"]), "")?;
         Ok(host)
     }
 
-    /// Its first process, as this machine numbers it.
+    /// Returns the PID of the init process in the caller's PID namespace.
     pub fn pid(&self) -> i32 {
         self.init
     }
 
-    /// A command that will run inside.
+    /// Returns a command that runs inside the host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command
@@ -65,15 +68,15 @@ impl Host {
         command
     }
 
-    /// All but the first, as this machine numbers them.
+    /// Returns the PIDs of all processes except init, in the caller's PID namespace.
     pub fn processes(&self) -> Vec<i32> {
-        members(&self.holder, "pid")
+        namespace_members(&self.unshare, "pid")
             .into_iter()
             .filter(|&pid| pid != self.init)
             .collect()
     }
 
-    /// SIGSTOP to all of them.
+    /// Sends SIGSTOP to all processes except init.
     pub fn pause(&self) {
         self.was_paused.store(true, Relaxed);
         let mut paused = Vec::new();
@@ -90,55 +93,58 @@ impl Host {
     pub fn resume(&self) {
         self.processes()
             .into_iter()
-            .chain(self.entered())
+            .chain(self.nsenter_processes())
             .for_each(|pid| kill(pid, Signal::CONT));
     }
 
-    /// Processes outside whose children are inside: `nsenter` stops when its child is stopped.
-    fn entered(&self) -> Vec<i32> {
-        let inside = members(&self.holder, "pid");
-        members(&self.holder, "pid_for_children")
+    /// Returns the outside processes whose children are inside. `nsenter` stops itself when its
+    /// child is stopped, so it must be resumed too.
+    fn nsenter_processes(&self) -> Vec<i32> {
+        let inside = namespace_members(&self.unshare, "pid");
+        namespace_members(&self.unshare, "pid_for_children")
             .into_iter()
             .filter(|pid| !inside.contains(pid))
             .collect()
     }
 
-    /// Ends every process at once; what was written stays.
+    /// Kills all processes at once. Data that was already written is preserved.
     pub fn power_off(&mut self) {
-        // The number of one that has ended may be somebody else's by now.
-        if matches!(self.holder.try_wait(), Ok(Some(_))) {
+        // If the host has already exited, its PID may have been reused.
+        if matches!(self.unshare.try_wait(), Ok(Some(_))) {
             return;
         }
-        // Looking takes time, which would count as that of a failover.
+        // Scan `/proc` only when necessary, because the scan would count towards the measured
+        // failover time.
         let stopped = if self.was_paused.load(Relaxed) {
-            self.entered()
+            self.nsenter_processes()
         } else {
             Vec::new()
         };
-        // The kernel ends a process namespace with its first process, none of the others can react.
+        // Killing init destroys the PID namespace, so no other process can react.
         kill(self.init, Signal::KILL);
-        // It is over when the last of them has been collected by its parent.
+        // The namespace ends only when its last process has been reaped by its parent.
         stopped.into_iter().for_each(|pid| kill(pid, Signal::CONT));
-        let _ = self.holder.wait();
+        let _ = self.unshare.wait();
     }
 
-    /// It outlives this value, if its first process was told to `stay`.
-    pub fn keep(&mut self) {
-        self.kept = true;
+    /// Lets the host outlive this value. Its init process must have been started with `stay`.
+    pub fn detach(&mut self) {
+        self.detached = true;
     }
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.detached {
             self.power_off();
         }
     }
 }
 
-/// Processes whose namespace of this `kind` is the one that `holder` made for its child.
-fn members(holder: &Child, kind: &str) -> Vec<i32> {
-    let Ok(own) = fs::read_link(format!("/proc/{}/ns/pid_for_children", holder.id())) else {
+/// Returns the processes whose namespace of type `kind` is the one that `unshare` created for its
+/// child.
+fn namespace_members(unshare: &Child, kind: &str) -> Vec<i32> {
+    let Ok(namespace) = fs::read_link(format!("/proc/{}/ns/pid_for_children", unshare.id())) else {
         return Vec::new();
     };
     let all = fs::read_dir("/proc")
@@ -146,20 +152,23 @@ fn members(holder: &Child, kind: &str) -> Vec<i32> {
         .flatten()
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    all.filter(|pid| fs::read_link(format!("/proc/{pid}/ns/{kind}")).is_ok_and(|of| of == own))
-        .collect()
+    all.filter(|pid| {
+        fs::read_link(format!("/proc/{pid}/ns/{kind}")).is_ok_and(|link| link == namespace)
+    })
+    .collect()
 }
 
-/// Sends a signal; a process that has ended already is no error.
+/// Sends a signal. It is not an error if the process has already exited.
 pub fn kill(pid: i32, signal: Signal) {
     if let Some(pid) = Pid::from_raw(pid) {
         let _ = kill_process(pid, signal);
     }
 }
 
-/// Names the host and collects whoever lost its parent. Ends the process when its input ends, unless it is to `stay`.
-pub fn first_process(name: &str, stay: bool) -> io::Result<()> {
-    let mut ended = Signals::new([SIGCHLD])?;
+/// Runs a host's init process: sets the host name and reaps orphans. Exits the process when
+/// standard input closes, unless `stay` is set.
+pub fn run_init(name: &str, stay: bool) -> io::Result<()> {
+    let mut child_signals = Signals::new([SIGCHLD])?;
     rustix::system::sethostname(name.as_bytes())?;
     io::stdout().write_all(b"up\n")?;
     if !stay {
@@ -170,6 +179,6 @@ pub fn first_process(name: &str, stay: bool) -> io::Result<()> {
     }
     loop {
         while matches!(wait(WaitOptions::NOHANG), Ok(Some(_))) {}
-        ended.wait().for_each(drop);
+        child_signals.wait().for_each(drop);
     }
 }

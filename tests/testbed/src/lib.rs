@@ -1,7 +1,9 @@
-//! What the demo, the tests and the benches stand on (docs/adr/0052): whole hosts, networks alone, and shells of databases.
+//! Shared infrastructure for the demo, the tests and the benchmarks (docs/adr/0052): simulated
+//! hosts, network namespaces and database shells.
 //!
-//! No namespace has a name, so the kernel takes everything away with whoever made it, however that one ends. Errors are values, because
-//! the demo ships this; they mean that a program is missing or has failed, or that the caller is not root.
+//! All namespaces are anonymous, so the kernel removes them when their creator exits, however it
+//! exits. Errors are returned as values because the demo ships this code. They mean that a program
+//! is missing or has failed, or that the caller is not root.
 
 pub mod host;
 pub mod net;
@@ -13,18 +15,20 @@ pub use prerequisite::{SlowSuite, cases_for_tier, require_root, serialize_tests,
 use std::io::{self, Read, Write};
 use std::process::{Child, Command, Output, Stdio};
 
-/// Runs a command to its end, whatever that is. It must take all `input` before it has said a pipe full.
+/// Runs a command to completion and returns its output, regardless of the exit status. The command
+/// must read all of `input` before it fills an output pipe.
 pub fn output(command: &mut Command, input: &str) -> io::Result<Output> {
     let mut child = spawn(command.stderr(Stdio::piped()))?;
-    // If it has ended without reading, its own words say why.
+    // If the command exited without reading, its own output explains why.
     let _ = child
         .stdin
         .take()
-        .map(|mut to| to.write_all(input.as_bytes()));
+        .map(|mut stdin| stdin.write_all(input.as_bytes()));
     child.wait_with_output()
 }
 
-/// What a command says that has to succeed; its error output is in the error.
+/// Runs a command that must succeed and returns its standard output. On failure, the error contains
+/// its standard error.
 pub fn run(command: &mut Command, input: &str) -> io::Result<String> {
     let Output {
         status,
@@ -42,28 +46,29 @@ pub fn run(command: &mut Command, input: &str) -> io::Result<String> {
 
 fn spawn(command: &mut Command) -> io::Result<Child> {
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-    child.map_err(|why| {
+    child.map_err(|err| {
         io::Error::new(
-            why.kind(),
-            format!("cannot start `{}`: {why}", command.get_program().display()),
+            err.kind(),
+            format!("cannot start `{}`: {err}", command.get_program().display()),
         )
     })
 }
 
-/// Starts `unshare`, and waits for the line `up` from inside: only then are the namespaces there.
-fn hold(unshare: &mut Command) -> io::Result<Child> {
-    let (mut holder, mut line) = (spawn(unshare)?, [0; 3]);
-    if holder
+/// Starts `unshare` and waits for the line `up` from the child, which signals that the namespaces
+/// exist.
+fn spawn_unshare(unshare: &mut Command) -> io::Result<Child> {
+    let (mut child, mut line) = (spawn(unshare)?, [0; 3]);
+    if child
         .stdout
         .as_mut()
         .is_some_and(|out| out.read_exact(&mut line).is_ok())
         && &line == b"up\n"
     {
-        return Ok(holder);
+        return Ok(child);
     }
-    let _ = (holder.kill(), holder.wait());
+    let _ = (child.kill(), child.wait());
     Err(io::Error::new(
         io::ErrorKind::PermissionDenied,
-        "namespaces are refused: is this root?",
+        "failed to create namespaces: root is required",
     ))
 }

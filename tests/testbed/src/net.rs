@@ -1,4 +1,5 @@
-//! The network of a host without the rest of it, for those who work there with their own threads.
+//! Network namespaces without the rest of a simulated host, for callers that run their own threads
+//! in them.
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
@@ -7,27 +8,32 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::process::Command;
 use std::sync::Arc;
 
-/// Lives as long as this value, or a thread, process or socket in it.
+/// A network namespace. It lives as long as this value or any thread, process or socket in it.
 #[derive(Clone, Debug)]
 pub struct Namespace(Arc<File>);
 
 impl Namespace {
-    /// With nothing but its loopback.
+    /// Creates a namespace that has only a loopback interface.
     pub fn new() -> io::Result<Namespace> {
-        let mut holder =
-            crate::hold(Command::new("unshare").args(["--net", "sh", "-c", "echo up; exec cat"]))?;
-        let made = Namespace::open(&format!("/proc/{}/ns/net", holder.id()));
-        // Waiting closes its input.
-        holder.wait()?;
-        made.and_then(|made| made.ip("link set lo up").map(|_| made))
+        let mut unshare = crate::spawn_unshare(Command::new("unshare").args([
+            "--net",
+            "sh",
+            "-c",
+            "echo up; exec cat",
+        ]))?;
+        let namespace = Namespace::open(&format!("/proc/{}/ns/net", unshare.id()));
+        // `wait` closes the child's standard input, which makes it exit.
+        unshare.wait()?;
+        namespace.and_then(|namespace| namespace.ip("link set lo up").map(|_| namespace))
     }
 
-    /// One that is there, by its path in `/proc`.
+    /// Opens an existing namespace by its path in `/proc`.
     pub fn open(path: &str) -> io::Result<Namespace> {
         Ok(Namespace(Arc::new(File::open(path)?)))
     }
 
-    /// The calling thread, and what it starts, live here from now on.
+    /// Moves the calling thread into the namespace. Threads and processes that it starts later
+    /// inherit the namespace.
     pub fn enter(&self) -> io::Result<()> {
         Ok(move_into_link_name_space(
             self.0.as_fd(),
@@ -35,58 +41,62 @@ impl Namespace {
         )?)
     }
 
-    /// Sockets that `work` opens, and threads and processes that it starts, stay here.
+    /// Runs `work` on a thread in the namespace. Sockets, threads and processes that it creates
+    /// remain there.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        let done = std::thread::scope(|scope| scope.spawn(|| self.enter().map(|()| work())).join());
-        done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let result =
+            std::thread::scope(|scope| scope.spawn(|| self.enter().map(|()| work())).join());
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// [`crate::run`] of the words of `line`.
+    /// Splits `line` at whitespace and runs it in the namespace with [`crate::run`].
     pub fn run(&self, line: &str, input: &str) -> io::Result<String> {
-        let mut words = line.split_whitespace();
+        let mut arguments = line.split_whitespace();
         self.inside(|| {
             crate::run(
-                Command::new(words.next().unwrap_or_default()).args(words),
+                Command::new(arguments.next().unwrap_or_default()).args(arguments),
                 input,
             )
         })?
     }
 
-    /// Each line holds arguments of `ip`.
+    /// Runs `ip` once for each line of arguments, in batch mode.
     pub fn ip(&self, lines: &str) -> io::Result<String> {
         self.run("ip -batch -", &format!("{lines}\n"))
     }
 
-    /// From the new interface `port` to the other one's `eth0`; both ends are down.
-    pub fn cable(&self, port: &str, other: &Namespace) -> io::Result<()> {
-        // `ip` takes a path for a namespace: that of a descriptor needs no name and no process.
-        let there = format!("/proc/{}/fd/{}", std::process::id(), other.0.as_raw_fd());
+    /// Creates a veth pair from the new interface `port` to `eth0` in `other`. Both ends are down.
+    pub fn add_veth(&self, port: &str, other: &Namespace) -> io::Result<()> {
+        // `ip` accepts a path as a namespace. The path of a descriptor requires neither a name nor
+        // a process.
+        let other_path = format!("/proc/{}/fd/{}", std::process::id(), other.0.as_raw_fd());
         self.ip(&format!(
-            "link add {port} type veth peer name eth0 netns {there}"
+            "link add {port} type veth peer name eth0 netns {other_path}"
         ))
         .map(drop)
     }
 
-    /// A cable that is up, with these two addresses of one /24.
+    /// Creates a veth pair, assigns the two addresses (in one /24) and brings both ends up.
     pub fn link(
         &self,
         port: &str,
         other: &Namespace,
-        [here, there]: [impl std::fmt::Display; 2],
+        [local, remote]: [impl std::fmt::Display; 2],
     ) -> io::Result<()> {
-        self.cable(port, other)?;
+        self.add_veth(port, other)?;
         self.ip(&format!(
-            "address add {here}/24 dev {port}\nlink set {port} up"
+            "address add {local}/24 dev {port}\nlink set {port} up"
         ))?;
         other
             .ip(&format!(
-                "address add {there}/24 dev eth0\nlink set eth0 up"
+                "address add {remote}/24 dev eth0\nlink set eth0 up"
             ))
             .map(drop)
     }
 }
 
-/// A switch with hosts on it. Host `n`, counted from 1, has `eth0` with 10.9.0.N/16 and fd09::N/64.
+/// A switch with attached hosts. Host `n`, counted from 1, has `eth0` with 10.9.0.N/16 and
+/// fd09::N/64.
 pub struct Lan {
     switch: Namespace,
     pub hosts: Vec<Namespace>,
@@ -98,28 +108,28 @@ impl Lan {
         switch.ip(
             "link add br0 type bridge\nlink set br0 up\nlink add br1 type bridge\nlink set br1 up",
         )?;
-        let plugged = |n| {
+        let add_host = |n| {
             let host = Namespace::new()?;
-            switch.cable(&format!("p{n}"), &host)?;
+            switch.add_veth(&format!("p{n}"), &host)?;
             switch.ip(&format!("link set p{n} master br0 up"))?;
             host.ip(&format!("link set eth0 up\naddress add 10.9.0.{n}/16 dev eth0\naddress add fd09::{n}/64 dev eth0 nodad"))?;
             Ok(host)
         };
         Ok(Lan {
-            hosts: (1..=count).map(plugged).collect::<io::Result<_>>()?,
+            hosts: (1..=count).map(add_host).collect::<io::Result<_>>()?,
             switch,
         })
     }
 
-    /// Moves host `n` to another switch, or back.
-    pub fn part(&self, n: usize, apart: bool) -> io::Result<()> {
+    /// Moves host `n` to a second switch, or back.
+    pub fn set_partitioned(&self, n: usize, partitioned: bool) -> io::Result<()> {
         self.switch
-            .ip(&format!("link set p{n} master br{}", u8::from(apart)))
+            .ip(&format!("link set p{n} master br{}", u8::from(partitioned)))
             .map(drop)
     }
 
-    /// Pulls the cable of host `n`, or puts it back.
-    pub fn cable(&self, n: usize, plugged: bool) -> io::Result<()> {
+    /// Disconnects or reconnects host `n`.
+    pub fn set_plugged(&self, n: usize, plugged: bool) -> io::Result<()> {
         self.switch
             .ip(&format!(
                 "link set p{n} {}",

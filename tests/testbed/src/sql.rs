@@ -1,4 +1,4 @@
-//! Databases are spoken to through their own command lines: no driver is built in.
+//! Access to databases through their command-line clients, so that no driver has to be linked in.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
@@ -6,23 +6,23 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
-/// Makes `psql` print bare rows, at once, and end at the first error.
+/// Arguments that make `psql` print bare rows immediately and exit at the first error.
 pub const PSQL: [&str; 6] = ["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"];
-/// The same for `mariadb`, before any other argument.
+/// The equivalent arguments for `mariadb`. They must precede all others.
 pub const MARIADB: [&str; 4] = [
     "--no-defaults",
     "--batch",
     "--skip-column-names",
     "--unbuffered",
 ];
-/// For `mariadb-install-db`, before any other argument.
+/// Arguments for `mariadb-install-db`. They must precede all others.
 pub const MARIADB_INSTALL: [&str; 4] = [
     "--no-defaults",
     "--user=mysql",
     "--skip-test-db",
     "--auth-root-authentication-method=normal",
 ];
-/// For `setpriv`: PostgreSQL refuses to run as root.
+/// Arguments for `setpriv`, because PostgreSQL refuses to run as root.
 pub const AS_POSTGRES: [&str; 4] = [
     "--reuid=postgres",
     "--regid=postgres",
@@ -30,11 +30,11 @@ pub const AS_POSTGRES: [&str; 4] = [
     "--",
 ];
 
-/// The path of a program of the newest server that is installed.
-pub fn postgresql(program: &str) -> io::Result<String> {
-    const INSTALLED: &str = "/usr/lib/postgresql";
-    let path = |version: u32, program: &str| format!("{INSTALLED}/{version}/bin/{program}");
-    let versions = std::fs::read_dir(INSTALLED)
+/// Returns the path of `program` in the newest installed PostgreSQL version.
+pub fn postgresql_program(program: &str) -> io::Result<String> {
+    const INSTALL_DIR: &str = "/usr/lib/postgresql";
+    let path = |version: u32, program: &str| format!("{INSTALL_DIR}/{version}/bin/{program}");
+    let versions = std::fs::read_dir(INSTALL_DIR)
         .into_iter()
         .flatten()
         .flatten()
@@ -45,46 +45,48 @@ pub fn postgresql(program: &str) -> io::Result<String> {
     Ok(path(
         newest.ok_or_else(|| {
             io::Error::other(format!(
-                "no PostgreSQL in {INSTALLED}: apt-get install postgresql"
+                "no PostgreSQL in {INSTALL_DIR}: apt-get install postgresql"
             ))
         })?,
         program,
     ))
 }
 
-/// A command line that stays connected; killed when it is dropped.
+/// A database client that stays connected. It is killed on drop.
 pub struct Shell {
     child: Child,
-    answers: Receiver<String>,
+    responses: Receiver<String>,
 }
 
 impl Shell {
-    /// `command` has to end at the first error: an answer then proves every statement before it.
+    /// Starts the client. `command` must exit at the first error, so that a response proves that
+    /// all preceding statements succeeded.
     pub fn open(command: &mut Command) -> io::Result<Shell> {
         let mut child = crate::spawn(command.stderr(Stdio::null()))?;
         let lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?)
             .lines()
             .map_while(Result::ok);
-        let (sender, answers) = sync_channel(1);
-        // Some shells put empty lines between.
+        let (sender, responses) = sync_channel(1);
+        // Some clients print empty lines between results.
         let mut lines = lines
             .map(|line| line.trim().to_owned())
             .filter(|line| !line.is_empty());
         std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
-        Ok(Shell { child, answers })
+        Ok(Shell { child, responses })
     }
 
-    /// The one line that `statements` print; none if the shell has ended or is silent for so long.
-    pub fn ask(&mut self, statements: &str, patience: Duration) -> Option<String> {
+    /// Sends `statements`, which must print exactly one line, and returns that line. Returns `None`
+    /// if the client has exited or does not respond within `timeout`.
+    pub fn query(&mut self, statements: &str, timeout: Duration) -> Option<String> {
         self.child
             .stdin
             .as_mut()?
             .write_all(statements.as_bytes())
             .ok()?;
-        self.answers.recv_timeout(patience).ok()
+        self.responses.recv_timeout(timeout).ok()
     }
 
-    /// Closes its input and lets it end by itself.
+    /// Closes the client's standard input and waits for it to exit.
     pub fn close(mut self) {
         let _ = self.child.wait();
     }

@@ -1,16 +1,17 @@
-//! `ack = "async"`: the host of the primary is gone with what it had flushed and not sent. An operator decides who goes on, and is told
-//! what that costs.
+//! `ack = "async"`: the primary's host is lost with flushed writes that it has not sent. An
+//! operator decides on the failover and is shown the possible loss.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::Write;
 use std::sync::Arc;
-use tests::cluster::{MODULE, SOON, Setup, Site};
+use tests::cluster::{MODULE, REACTION_TIMEOUT, Setup, Site};
 use tests::lab::{Lab, scenario};
 
-/// `a` leads and has flushed `late`, which `b` lacks; then its host is gone.
-fn the_primary_is_gone(lab: &Arc<Lab>) -> Site {
+/// Returns a cluster whose primary `a` was powered off after flushing the file `late`, which `b`
+/// lacks.
+fn with_lost_primary(lab: &Arc<Lab>) -> Site {
     let mut site = Site::prepare(
         lab,
         Setup {
@@ -19,149 +20,159 @@ fn the_primary_is_gone(lab: &Arc<Lab>) -> Site {
         },
     );
     site.nodes.iter_mut().for_each(|node| node.start_daemon());
-    site.nodes[0].operate(["promote", MODULE, "--accept", "first"]);
-    in_sync(&site, 0);
+    site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
+    wait_in_sync(&site, 0);
     assert!(
-        said(&site, 0).contains("an operator decides"),
+        status_text(&site, 0).contains("an operator must decide"),
         "{}",
-        said(&site, 0)
+        status_text(&site, 0)
     );
     assert!(
-        said(&site, 0).contains("on their way"),
+        status_text(&site, 0).contains("in flight"),
         "{}",
-        said(&site, 0)
+        status_text(&site, 0)
     );
     let clients = site.clients("ack-async");
-    clients.wait_by("a", 300, WORK);
-    site.deafen(1, 0, true);
+    clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+    site.set_inbound_blocked(1, 0, true);
     flush_late(&site);
     site.power_off(0);
-    site.deafen(1, 0, false);
+    site.set_inbound_blocked(1, 0, false);
     clients.stop();
-    assert!(!site.nodes[1].bare().join("late").exists());
-    site.nodes[1].wait("an operator's business", SOON, |shown| {
-        shown["reason_code"] == "may_lag"
-    });
+    assert!(!site.nodes[1].backing_dir().join("late").exists());
+    site.nodes[1].wait_for_status(
+        "a request for an operator's decision",
+        REACTION_TIMEOUT,
+        |status| status["reason_code"] == "may_lag",
+    );
     site
 }
 
-fn in_sync(site: &Site, leader: usize) {
-    site.nodes[leader].wait_phase("Prim", SOON);
-    site.nodes[1 - leader].wait_phase("Second", SOON);
-    site.nodes[1 - leader].wait_right("quorum", SOON);
-    site.nodes[leader].wait("knowing that the other one follows", SOON, |shown| {
-        shown["verdict"]["code"] == "ahead"
-    });
+fn wait_in_sync(site: &Site, primary: usize) {
+    site.nodes[primary].wait_phase("Prim", REACTION_TIMEOUT);
+    site.nodes[1 - primary].wait_phase("Second", REACTION_TIMEOUT);
+    site.nodes[1 - primary].wait_lease_holder("quorum", REACTION_TIMEOUT);
+    site.nodes[primary].wait_for_status(
+        "the asynchronous in-sync status",
+        REACTION_TIMEOUT,
+        |status| status["verdict"]["code"] == "ahead",
+    );
 }
 
 fn flush_late(site: &Site) {
-    let mut file = File::create(site.nodes[0].seen().join("late")).expect("create");
+    let mut file = File::create(site.nodes[0].mounted_dir().join("late")).expect("create");
     file.write_all(b"flushed").expect("write");
-    file.sync_all().expect("a flush that waits for nobody");
+    file.sync_all()
+        .expect("an async flush does not wait for the secondary");
 }
 
-fn must_be_kept(site: &Site) {
-    let kept = site.nodes[0].operate(["kept", MODULE, "--json"]);
+fn assert_late_file_is_preserved(site: &Site) {
+    let kept = site.nodes[0].run_cli(["kept", MODULE, "--json"]);
     let kept: Value = serde_json::from_str(&kept).expect("JSON");
     let tree = kept["kept"][0]["path"]
         .as_str()
-        .unwrap_or_else(|| panic!("nothing is kept: {kept}"));
+        .unwrap_or_else(|| panic!("there is no conflict copy: {kept}"));
     let tree = site.nodes[0].host.view(std::path::Path::new(tree));
     assert_eq!(
-        fs::read_to_string(tree.join("late")).expect("it is kept"),
+        fs::read_to_string(tree.join("late")).expect("the file is in the conflict copy"),
         "flushed"
     );
-    let told = crate::console::as_admin(site, 1, &format!("modules/{MODULE}/kept"), &[]);
+    let response = crate::console::as_admin(site, 1, &format!("modules/{MODULE}/kept"), &[]);
     assert!(
-        told["kept"][0]["newest_files"][0]["name"].is_string(),
-        "{told}"
+        response["kept"][0]["newest_files"][0]["name"].is_string(),
+        "{response}"
     );
     let lag = || {
         crate::console::as_admin(site, 0, &format!("modules/{MODULE}/lag"), &[])["lag"]["bytes"]
             .as_u64()
     };
-    tests::engine::wait_for(SOON, lag).expect("the secondary's console tells the lag");
+    tests::engine::wait_for(REACTION_TIMEOUT, lag)
+        .expect("the secondary's console reports the replication lag");
 }
 
-fn said(site: &Site, which: usize) -> String {
-    site.nodes[which].try_operate(["status", MODULE]).1
+fn status_text(site: &Site, node_index: usize) -> String {
+    site.nodes[node_index].try_run_cli(["status", MODULE]).1
 }
 
 #[test]
-fn an_operator_lets_the_other_one_go_on() {
-    scenario("c-async", LIMIT, |lab| {
-        let mut site = the_primary_is_gone(lab);
+fn operator_promotes_lagging_secondary() {
+    scenario("c-async", SCENARIO_TIMEOUT, |lab| {
+        let mut site = with_lost_primary(lab);
         let b = &site.nodes[1];
         assert!(
-            said(&site, 1).contains("`understudy promote ledger --node b --accept outdated`"),
+            status_text(&site, 1)
+                .contains("`understudy promote ledger --node b --accept outdated`"),
             "{}",
-            said(&site, 1)
+            status_text(&site, 1)
         );
-        let (code, refused) = b.try_operate(["promote", MODULE]);
+        let (code, refused) = b.try_run_cli(["promote", MODULE]);
         assert!(
             code != Some(0) && refused.contains("--accept outdated"),
             "{code:?} {refused}"
         );
-        let (code, told) = b.try_operate(["promote", MODULE, "--accept", "outdated"]);
+        let (code, response) = b.try_run_cli(["promote", MODULE, "--accept", "outdated"]);
         assert!(
-            code == Some(0) && told.contains("up to 1 s and 16.0 MiB"),
-            "{code:?} {told}"
+            code == Some(0) && response.contains("up to 1 s and 16.0 MiB"),
+            "{code:?} {response}"
         );
-        b.wait_state("ALONE", SOON);
-        fs::write(b.seen().join("after"), "it went on").expect("write");
+        b.wait_state("ALONE", REACTION_TIMEOUT);
+        fs::write(b.mounted_dir().join("after"), "it went on").expect("write");
 
         site.power_on(0);
-        in_sync(&site, 1);
-        must_be_kept(&site);
+        wait_in_sync(&site, 1);
+        assert_late_file_is_preserved(&site);
 
-        // In order nothing is lost, and nobody has to be asked.
-        fs::write(site.nodes[1].seen().join("last"), "moves along").expect("write");
-        site.nodes[1].operate(["swap", MODULE]);
-        in_sync(&site, 0);
+        // A clean switchover loses nothing and needs no confirmation.
+        fs::write(site.nodes[1].mounted_dir().join("last"), "moves along").expect("write");
+        site.nodes[1].run_cli(["swap", MODULE]);
+        wait_in_sync(&site, 0);
         assert_eq!(
-            fs::read_to_string(site.nodes[0].seen().join("last")).expect("it moved along"),
+            fs::read_to_string(site.nodes[0].mounted_dir().join("last"))
+                .expect("the file was replicated"),
             "moves along"
         );
 
-        // Who wants it all the same gets it, and is not told that nothing is lost.
-        site.nodes[0].operate(["failover", "on", MODULE]);
-        site.nodes[0].wait("able to fail over", SOON, |shown| {
-            shown["can_fail_over"]["now"] == true
+        // Automatic failover can still be enabled, and the status then does not claim that nothing
+        // was lost.
+        site.nodes[0].run_cli(["failover", "on", MODULE]);
+        site.nodes[0].wait_for_status("failover readiness", REACTION_TIMEOUT, |status| {
+            status["can_fail_over"]["now"] == true
         });
         site.power_off(0);
-        site.nodes[1].wait_phase("Alone", SOON);
-        let said = said(&site, 1);
+        site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+        let text = status_text(&site, 1);
         assert!(
-            said.contains("may be missing")
-                && !said.contains("Nothing that was acknowledged is lost"),
-            "{said}"
+            text.contains("may be missing") && !text.contains("No acknowledged writes were lost"),
+            "{text}"
         );
         site.power_on(0);
-        site.nodes[1].wait_phase("Prim", SOON);
+        site.nodes[1].wait_phase("Prim", REACTION_TIMEOUT);
         site.stop_everywhere();
-        site.must_be_equal();
+        site.assert_trees_equal();
     });
 }
 
-/// The other one took over as soon as it heard that this one had lost power, and what was flushed here gave way.
+/// Regression test: the secondary took over as soon as it learned that the primary had lost power,
+/// and the primary's flushed writes were replaced.
 #[test]
-fn the_primary_is_back_before_anybody_has_decided() {
-    scenario("c-async-back", LIMIT, |lab| {
-        let mut site = the_primary_is_gone(lab);
+fn returning_primary_resumes_before_operator_decides() {
+    scenario("c-async-back", SCENARIO_TIMEOUT, |lab| {
+        let mut site = with_lost_primary(lab);
         site.power_on(0);
-        in_sync(&site, 0);
+        wait_in_sync(&site, 0);
         assert_eq!(
-            fs::read_to_string(site.nodes[0].seen().join("late")).expect("it was flushed"),
+            fs::read_to_string(site.nodes[0].mounted_dir().join("late"))
+                .expect("the flushed file exists"),
             "flushed"
         );
         site.stop_everywhere();
-        site.must_be_equal();
+        site.assert_trees_equal();
     });
 }
 
 #[test]
-fn a_link_that_is_too_slow_is_told_of() {
-    scenario("c-async-slow", LIMIT, |lab| {
+fn slow_link_is_reported_as_congestion() {
+    scenario("c-async-slow", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -171,28 +182,32 @@ fn a_link_that_is_too_slow_is_told_of() {
             },
         );
         site.nodes.iter_mut().for_each(|node| node.start_daemon());
-        site.nodes[0].operate(["promote", MODULE, "--accept", "first"]);
-        in_sync(&site, 0);
+        site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
+        wait_in_sync(&site, 0);
         let slow = "table ip slow { chain in { type filter hook input priority 0; meta length > 1400 limit rate over 500 kbytes/second drop; }; }";
         site.nodes[1].host.run(["nft", slow]);
-        site.nodes[0].wait("congested", WORK, |shown| {
-            let congested = shown["verdict"]["code"] == "congested";
-            congested || fs::write(site.nodes[0].seen().join("large"), vec![7; 1 << 20]).is_err()
+        site.nodes[0].wait_for_status("congested", WORK_TIMEOUT, |status| {
+            let congested = status["verdict"]["code"] == "congested";
+            congested
+                || fs::write(site.nodes[0].mounted_dir().join("large"), vec![7; 1 << 20]).is_err()
         });
-        let text = said(&site, 0);
+        let text = status_text(&site, 0);
         assert!(
-            text.contains("slowed down") && text.contains("on their way"),
+            text.contains("throttled") && text.contains("in flight"),
             "{text}"
         );
         site.nodes[1].host.run(["nft", "delete table ip slow"]);
-        site.nodes[0].wait("over", WORK, |shown| shown["verdict"]["code"] == "ahead");
+        site.nodes[0].wait_for_status("the end of the congestion", WORK_TIMEOUT, |status| {
+            status["verdict"]["code"] == "ahead"
+        });
     });
 }
 
-/// Its engine ended by itself and not by a crash, so what it had flushed last was taken for never answered, and undone.
+/// Regression test: the engine exited by itself instead of crashing, so its last flushed writes
+/// were treated as unacknowledged and reverted.
 #[test]
-fn what_a_primary_flushed_when_it_was_cut_off_is_kept() {
-    scenario("c-async-cut", LIMIT, |lab| {
+fn isolated_primarys_flushed_writes_are_preserved() {
+    scenario("c-async-cut", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -202,16 +217,16 @@ fn what_a_primary_flushed_when_it_was_cut_off_is_kept() {
             },
         );
         site.nodes.iter_mut().for_each(|node| node.start_daemon());
-        site.nodes[0].operate(["promote", MODULE, "--accept", "first"]);
-        in_sync(&site, 0);
-        site.nodes[0].operate(["failover", "on", MODULE]);
+        site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
+        wait_in_sync(&site, 0);
+        site.nodes[0].run_cli(["failover", "on", MODULE]);
         site.wait_roles(0);
-        site.nodes[0].operate(["sync", MODULE]);
-        site.plug(0, false);
+        site.nodes[0].run_cli(["sync", MODULE]);
+        site.set_links_up(0, false);
         flush_late(&site);
-        site.nodes[1].wait_phase("Alone", WORK);
-        site.plug(0, true);
+        site.nodes[1].wait_phase("Alone", WORK_TIMEOUT);
+        site.set_links_up(0, true);
         site.wait_roles(1);
-        must_be_kept(&site);
+        assert_late_file_is_preserved(&site);
     });
 }

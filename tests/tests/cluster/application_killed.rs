@@ -1,12 +1,13 @@
-//! The application is killed: it is started again in place, and after too many of these the other node takes over.
+//! A killed application is restarted on the same node. After too many restarts, the other node
+//! takes over.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 #[test]
-fn restarts_in_place_then_the_other_node() {
-    scenario("c-app", LIMIT, |lab| {
+fn application_restarts_locally_then_fails_over() {
+    scenario("c-app", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
@@ -15,23 +16,28 @@ fn restarts_in_place_then_the_other_node() {
             },
         );
         let (clients, watch) = (site.clients("c-app"), site.watch());
-        clients.wait_by("a", 100, WORK);
-        let engine = site.nodes[0].engine();
-        let daemon = site.nodes[0].daemon().expect("the daemon runs").to_string();
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+        let engine = site.nodes[0].engine_pid();
+        let daemon = site.nodes[0]
+            .daemon_pid()
+            .expect("the daemon is running")
+            .to_string();
         let set = std::process::Command::new("prlimit")
             .args(["--pid", &daemon, "--nofile=700:", "--core=12345:"])
             .status();
         assert!(set.expect("run prlimit").success());
         site.nodes[0].kill("application");
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(
-            site.nodes[0].engine(),
+            site.nodes[0].engine_pid(),
             engine,
-            "a restart in place leaves the engine alone"
+            "a local restart must not restart the engine"
         );
-        let application = site.nodes[0].application().expect("the application runs");
+        let application = site.nodes[0]
+            .application_pid()
+            .expect("the application is running");
         let limits = std::fs::read_to_string(format!("/proc/{application}/limits"))
-            .expect("read a process' limits");
+            .expect("read the process's limits");
         let soft = |name: &str| {
             limits.lines().find_map(|line| {
                 line.strip_prefix(name)?
@@ -40,17 +46,17 @@ fn restarts_in_place_then_the_other_node() {
                     .map(str::to_owned)
             })
         };
-        // As a service of its own, whatever the daemon has.
+        // The application has the default limits of a service, not those of the daemon.
         assert_eq!(
             [soft("Max open files"), soft("Max core file size")],
             ["1024", "0"].map(|limit| Some(limit.to_owned())),
             "{limits}"
         );
-        site.nodes[0].wait_phase("Prim", WORK);
+        site.nodes[0].wait_phase("Prim", WORK_TIMEOUT);
         site.nodes[0].kill("application");
-        clients.wait_by("b", 300, WORK);
-        site.nodes[1].wait_phase("Prim", WORK);
-        site.nodes[0].wait_phase("Second", WORK);
-        site.judge(1, clients, Some(watch));
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
+        site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
+        site.nodes[0].wait_phase("Second", WORK_TIMEOUT);
+        site.finish_and_check(1, clients, Some(watch));
     });
 }

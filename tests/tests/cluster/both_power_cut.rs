@@ -1,32 +1,35 @@
-//! Both hosts lose power under load and return, in either order: the last primary leads, and what was acknowledged is there.
+//! Both hosts lose power under load and return in either order. The last primary resumes, and all
+//! acknowledged writes are present.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
-fn both_return(name: &'static str, order: [usize; 2]) {
-    scenario(name, LIMIT, move |lab| {
+fn power_cycle_both(name: &'static str, boot_order: [usize; 2]) {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut site = Site::in_sync(lab, Setup::default());
         let clients = site.clients(name);
-        clients.wait_by("a", 300, WORK);
-        // However long the end of `a` takes, `b` does not live to take over.
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+        // Freeze `b`, so that it cannot take over however long powering off `a` takes.
         site.nodes[1].freeze();
-        site.plug(1, false);
+        site.set_links_up(1, false);
         site.power_off(0);
         site.power_off(1);
-        order.iter().for_each(|&which| site.power_on(which));
+        boot_order
+            .iter()
+            .for_each(|&node_index| site.power_on(node_index));
         site.wait_roles(0);
-        clients.wait_by("a", 200, WORK);
-        site.judge(0, clients, None);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        site.finish_and_check(0, clients, None);
     });
 }
 
 #[test]
-fn primary_first() {
-    both_return("c-power-ab", [0, 1]);
+fn recovers_when_primary_boots_first() {
+    power_cycle_both("c-power-ab", [0, 1]);
 }
 
 #[test]
-fn secondary_first() {
-    both_return("c-power-ba", [1, 0]);
+fn recovers_when_secondary_boots_first() {
+    power_cycle_both("c-power-ba", [1, 0]);
 }

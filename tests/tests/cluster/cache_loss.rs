@@ -1,11 +1,11 @@
 //! The primary's file system fails and is mounted again without a reboot. Its unflushed writes are
 //! gone, so the secondary must become the primary.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use std::fs;
 use std::sync::Arc;
 use tests::cluster::MODULE;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::fault::{DataDisk, Role, StopScope};
 use tests::fault_injection::rig::Rig;
@@ -22,7 +22,7 @@ fn with_unflushed_files(lab: &Arc<Lab>) -> Rig {
     let rig = Rig::start(lab, AckMode::Memory, 1, true);
     rig.site.wait_roles(0);
     for n in 0..FILES {
-        let path = rig.site.nodes[0].seen().join(format!("file{n}"));
+        let path = rig.site.nodes[0].mounted_dir().join(format!("file{n}"));
         fs::write(path, n.to_string()).expect("write a file");
     }
     rig
@@ -30,7 +30,7 @@ fn with_unflushed_files(lab: &Arc<Lab>) -> Rig {
 
 fn assert_second_node_serves_all_files(rig: &Rig) {
     rig.site.wait_roles(1);
-    for root in [rig.site.nodes[1].seen(), rig.replicas(0).remove(0)] {
+    for root in [rig.site.nodes[1].mounted_dir(), rig.replicas(0).remove(0)] {
         for n in 0..FILES {
             let path = root.join(format!("file{n}"));
             let content = fs::read_to_string(&path).ok();
@@ -40,8 +40,8 @@ fn assert_second_node_serves_all_files(rig: &Rig) {
 }
 
 #[test]
-fn after_a_file_system_shutdown() {
-    scenario("c-cache-shutdown", LIMIT, |lab| {
+fn secondary_takes_over_after_file_system_shutdown() {
+    scenario("c-cache-shutdown", SCENARIO_TIMEOUT, |lab| {
         let mut rig = with_unflushed_files(lab);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
         while rig.has_failed_disks() {
@@ -53,25 +53,25 @@ fn after_a_file_system_shutdown() {
 
 #[test]
 fn the_procedure_in_the_manual_needs_no_reboot() {
-    scenario("c-cache-manual", LIMIT, |lab| {
+    scenario("c-cache-manual", SCENARIO_TIMEOUT, |lab| {
         let mut rig = with_unflushed_files(lab);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
-        rig.site.nodes[0].operate(["stop", MODULE]);
+        rig.site.nodes[0].run_cli(["stop", MODULE]);
         rig.repair_failed_disks(0);
-        rig.site.nodes[0].operate(["start", MODULE]);
+        rig.site.nodes[0].run_cli(["start", MODULE]);
         assert_second_node_serves_all_files(&rig);
     });
 }
 
 /// The engine cannot record the failure, and the secondary is restarted cleanly in between.
 #[test]
-fn after_a_read_only_error_and_a_reboot_of_the_secondary() {
-    scenario("c-cache-read-only", LIMIT, |lab| {
+fn rebooted_secondary_takes_over_after_read_only_error() {
+    scenario("c-cache-read-only", SCENARIO_TIMEOUT, |lab| {
         let mut rig = with_unflushed_files(lab);
         rig.make_read_only(PRIMARY_DISK).expect("a working disk");
         rig.operate(0, &["stop", MODULE, "--no-wait"]);
         for node in &rig.site.nodes {
-            node.wait_state("STOP", SOON);
+            node.wait_state("STOP", REACTION_TIMEOUT);
         }
         rig.shut_down(1);
         rig.boot(1);
@@ -83,23 +83,23 @@ fn after_a_read_only_error_and_a_reboot_of_the_secondary() {
     });
 }
 
-/// An operator starts the damaged copy while the intact one is away.
+/// An operator promotes the damaged copy while the node with the intact one is down.
 #[test]
-fn an_overruled_secondary_keeps_the_lost_files_as_a_conflict_copy() {
-    scenario("c-cache-overruled", LIMIT, |lab| {
+fn overruled_secondary_preserves_lost_files() {
+    scenario("c-cache-overruled", SCENARIO_TIMEOUT, |lab| {
         let mut rig = with_unflushed_files(lab);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
         rig.operate(0, &["stop", MODULE, "--no-wait"]);
-        rig.site.nodes[1].wait_state("STOP", SOON);
+        rig.site.nodes[1].wait_state("STOP", REACTION_TIMEOUT);
         rig.shut_down(1);
         while rig.has_failed_disks() {
             rig.remount_failed_disks(0, StopScope::Node);
         }
         let primary = &rig.site.nodes[0];
-        primary.wait("waiting for the intact copy", SOON, |shown| {
-            shown["reason_code"] == "power_cut"
+        primary.wait_for_status("a wait for the intact copy", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "power_cut"
         });
-        primary.operate(["promote", MODULE, "--accept", "outdated"]);
+        primary.run_cli(["promote", MODULE, "--accept", "outdated"]);
         rig.boot(1);
         rig.operate(1, &["start", MODULE, "--no-wait"]);
         rig.site.wait_roles(0);

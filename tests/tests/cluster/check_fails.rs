@@ -1,19 +1,19 @@
-//! A check fails that wants the other node to serve.
+//! A check with `on_failure = "failover"` fails.
 
-use crate::stories::moves_to_the_other;
+use crate::common::assert_fails_over;
 use std::fs;
 use tests::cluster::Setup;
 
 #[test]
-fn the_other_node_serves() {
-    moves_to_the_other(
+fn failed_check_triggers_failover() {
+    assert_fails_over(
         "c-check",
         Setup {
             check: Some("failover"),
             ..Setup::default()
         },
         |lab, _| {
-            fs::write(lab.dir.join("a.sick"), "").expect("make it sick");
+            fs::write(lab.dir.join("a.sick"), "").expect("make the check fail on a");
         },
     );
 }

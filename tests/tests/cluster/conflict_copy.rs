@@ -1,12 +1,12 @@
-//! A former primary returns with data of its own and too little space for a conflict copy. The
-//! resync must wait, across reconnections and reboots, until the copy is made or waived.
+//! A previous primary returns with unique data and too little space for a conflict copy. The resync
+//! must wait, across reconnections and reboots, until the copy is made or waived.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tests::cluster::MODULE;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::rig::Rig;
 use tests::files::pattern;
@@ -26,9 +26,11 @@ fn is_intact(path: PathBuf) -> bool {
 }
 
 fn wait_until_blocked(rig: &Rig) {
-    rig.site.nodes[1].wait("blocked by the conflict copy", SOON, |shown| {
-        shown["verdict"]["code"] == "resync_blocked"
-    });
+    rig.site.nodes[1].wait_for_status(
+        "a resync blocked by the conflict copy",
+        REACTION_TIMEOUT,
+        |status| status["verdict"]["code"] == "resync_blocked",
+    );
     assert!(is_intact(rig.replicas(0)[0].join("unique")));
 }
 
@@ -37,20 +39,24 @@ fn with_blocked_resync(lab: &Arc<Lab>) -> Rig {
     let mut rig = Rig::start(lab, AckMode::Memory, 1, true);
     rig.site.wait_roles(0);
     let [first, second] = &rig.site.nodes;
-    let (code, output) = first.try_operate(["kept", MODULE, "waive"]);
+    let (code, output) = first.try_run_cli(["kept", MODULE, "waive"]);
     assert_eq!(code, Some(3), "nothing to waive: {output}");
-    second.operate(["stop", MODULE, "--node", second.name]);
-    let status = second.wait("stopped", SOON, |shown| shown["state"] == "STOP");
+    second.run_cli(["stop", MODULE, "--node", second.name]);
+    let status = second.wait_for_status("stopped", REACTION_TIMEOUT, |shown| {
+        shown["state"] == "STOP"
+    });
     let stopped = status["since"].as_str().expect("a time").to_owned();
-    first.wait_state("ALONE", SOON);
+    first.wait_state("ALONE", REACTION_TIMEOUT);
     fs::write(ballast(&rig), vec![1; BALLAST_SIZE]).expect("write the ballast");
-    fs::write(first.seen().join("unique"), pattern(DATA_SIZE)).expect("write a file");
-    first.operate(["sync", MODULE]);
+    fs::write(first.mounted_dir().join("unique"), pattern(DATA_SIZE)).expect("write a file");
+    first.run_cli(["sync", MODULE]);
     rig.cut_power(&[0]);
     let second = &rig.site.nodes[1];
-    second.order_here("start");
-    second.wait("outdated", SOON, |shown| shown["reason_code"] == "outdated");
-    let output = second.operate(["promote", MODULE, "--accept", "outdated"]);
+    second.local_module_request("start");
+    second.wait_for_status("outdated", REACTION_TIMEOUT, |shown| {
+        shown["reason_code"] == "outdated"
+    });
+    let output = second.run_cli(["promote", MODULE, "--accept", "outdated"]);
     let reported = output
         .split_once("up to date (at ")
         .and_then(|(_, rest)| rest.split_once(' '));
@@ -64,19 +70,21 @@ fn with_blocked_resync(lab: &Arc<Lab>) -> Rig {
 }
 
 #[test]
-fn the_obligation_survives_a_power_cut_and_is_fulfilled_when_there_is_space() {
-    scenario("c-conflict-space", LIMIT, |lab| {
+fn required_copy_survives_power_cut_until_space_is_freed() {
+    scenario("c-conflict-space", SCENARIO_TIMEOUT, |lab| {
         let mut rig = with_blocked_resync(lab);
         rig.cut_power(&[0]);
         rig.boot(0);
-        rig.site.nodes[0].wait("blocked again", SOON, |shown| {
-            shown["reason_code"] == "resync_blocked"
-        });
+        rig.site.nodes[0].wait_for_status(
+            "a blocked resync after the reboot",
+            REACTION_TIMEOUT,
+            |status| status["reason_code"] == "resync_blocked",
+        );
         wait_until_blocked(&rig);
         for node in &rig.site.nodes {
-            let (code, output) = node.try_operate(["status", "--check"]);
+            let (code, output) = node.try_run_cli(["status", "--check"]);
             assert_ne!(code, Some(0), "{output}");
-            let output = node.try_operate(["status", MODULE]).1;
+            let output = node.try_run_cli(["status", MODULE]).1;
             assert!(output.contains("kept ledger waive"), "{output}");
             eprintln!("{output}");
         }
@@ -90,14 +98,14 @@ fn the_obligation_survives_a_power_cut_and_is_fulfilled_when_there_is_space() {
 }
 
 #[test]
-fn the_operator_can_waive_the_copy() {
-    scenario("c-conflict-waive", LIMIT, |lab| {
+fn operator_can_waive_conflict_copy() {
+    scenario("c-conflict-waive", SCENARIO_TIMEOUT, |lab| {
         let rig = with_blocked_resync(lab);
         let primary = &rig.site.nodes[1];
-        primary.operate(["kept", MODULE, "waive", "--dry-run"]);
+        primary.run_cli(["kept", MODULE, "waive", "--dry-run"]);
         // A second dry run is refused if the first one has waived anything.
-        primary.operate(["kept", MODULE, "waive", "--dry-run"]);
-        primary.operate(["kept", MODULE, "waive"]);
+        primary.run_cli(["kept", MODULE, "waive", "--dry-run"]);
+        primary.run_cli(["kept", MODULE, "waive"]);
         rig.site.wait_roles(1);
         assert!(rig.conflict_copies(0).is_empty());
         assert!(!rig.replicas(0)[0].join("unique").exists());
@@ -106,26 +114,26 @@ fn the_operator_can_waive_the_copy() {
 
 #[test]
 fn commands_report_a_blocked_resync_and_the_affected_data() {
-    scenario("c-conflict-report", LIMIT, |lab| {
+    scenario("c-conflict-report", SCENARIO_TIMEOUT, |lab| {
         let rig = with_blocked_resync(lab);
         for node in &rig.site.nodes {
-            let (code, output) = node.try_operate(["resync", MODULE]);
+            let (code, output) = node.try_run_cli(["resync", MODULE]);
             assert_eq!(code, Some(3), "{output}");
             assert!(output.contains("not enough free space"), "{output}");
-            let output = node.operate(["kept", MODULE]);
+            let output = node.run_cli(["kept", MODULE]);
             assert!(output.contains("outstanding conflict copy"), "{output}");
-            let output = node.operate(["kept", MODULE, "waive", "--dry-run"]);
+            let output = node.run_cli(["kept", MODULE, "waive", "--dry-run"]);
             assert!(output.contains("20.0 MiB  unique"), "{output}");
         }
         let primary = &rig.site.nodes[1];
-        let (code, output) = primary.try_operate(["resync", MODULE, "--full"]);
+        let (code, output) = primary.try_run_cli(["resync", MODULE, "--full"]);
         assert_eq!(code, Some(3), "{output}");
         assert!(output.contains("not enough free space"), "{output}");
 
         // Earlier failures do not count once their cause has been removed.
         fs::remove_file(ballast(&rig)).expect("remove the ballast");
-        primary.operate(["resync", MODULE]);
-        let output = primary.operate(["kept", MODULE]);
+        primary.run_cli(["resync", MODULE]);
+        let output = primary.run_cli(["kept", MODULE]);
         assert!(!output.contains("outstanding"), "{output}");
     });
 }

@@ -1,6 +1,7 @@
-//! The console, as people and scripts use it: over TLS, with a login, in a real browser.
+//! Tests of the web console as administrators and scripts use it: over TLS, with a login, and in a
+//! real browser.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -10,73 +11,84 @@ use tests::engine::wait_for;
 use tests::hosts::Host;
 use tests::lab::{scenario, understudy};
 
-/// Words for `curl`, after those that every call has; the status and the answer.
-fn curl(host: &Host, words: &[&str]) -> (u16, Value) {
+/// Runs `curl` with the common options and `arguments`. Returns the HTTP status and the JSON body.
+fn curl(host: &Host, arguments: &[&str]) -> (u16, Value) {
     let output = host
         .command("curl")
         .args(["-sk", "-m", "20", "-w", "\n%{http_code}"])
-        .args(words)
+        .args(arguments)
         .output()
-        .expect("curl runs");
+        .expect("run curl");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let (body, status) = text.rsplit_once('\n').expect("a status");
+    let (body, status) = text
+        .rsplit_once('\n')
+        .expect("the output ends with the status");
     (
-        status.parse().expect("a number"),
+        status.parse().expect("the status is a number"),
         serde_json::from_str(body).unwrap_or(Value::Null),
     )
 }
 
-/// A link as root gets it: where the console is, and the word that lets one in.
-fn link(site: &Site, which: usize) -> (String, String) {
-    let told: Value =
-        serde_json::from_str(&site.nodes[which].operate(["--json", "console"])).expect("JSON");
-    let url = told["url"].as_str().expect("a link");
-    let (base, word) = url.split_once("/#").expect("a word");
-    (base.to_owned(), word.to_owned())
+/// Creates a login link as root. Returns the console's base URL and the one-time token.
+fn login_link(site: &Site, node_index: usize) -> (String, String) {
+    let response: Value =
+        serde_json::from_str(&site.nodes[node_index].run_cli(["--json", "console"])).expect("JSON");
+    let url = response["url"]
+        .as_str()
+        .expect("the output contains a link");
+    let (base, token_from_link) = url.split_once("/#").expect("the link contains a token");
+    (base.to_owned(), token_from_link.to_owned())
 }
 
-/// The answer of that node's API to an admin; a POST if there are `words`.
-pub fn as_admin(site: &Site, which: usize, path: &str, words: &[&str]) -> Value {
-    let (base, word) = link(site, which);
+/// Calls a node's API as an administrator and returns the response. With data in `arguments`, the
+/// request is a POST.
+pub fn as_admin(site: &Site, node_index: usize, path: &str, arguments: &[&str]) -> Value {
+    let (base, token_from_link) = login_link(site, node_index);
     let (_, root) = curl(
         &site.hub,
         &[
             "-d",
-            &json!({ "link": word }).to_string(),
+            &json!({ "link": token_from_link }).to_string(),
             &format!("{base}/api/v1/login"),
         ],
     );
     let bearer = format!(
         "Authorization: Bearer {}",
-        root["token"].as_str().expect("a token")
+        root["token"]
+            .as_str()
+            .expect("the response contains a token")
     );
     curl(
         &site.hub,
-        &[&["-H", &bearer, &format!("{base}/api/v1/{path}")], words].concat(),
+        &[
+            &["-H", &bearer, &format!("{base}/api/v1/{path}")],
+            arguments,
+        ]
+        .concat(),
     )
     .1
 }
 
-pub fn make_user(site: &Site, which: usize) {
+pub fn create_user(site: &Site, node_index: usize) {
     as_admin(
         site,
-        which,
+        node_index,
         "users",
         &["-d", r#"{"name":"vera","password":"long enough"}"#],
     );
 }
 
-/// That of [`make_user`].
-pub fn wait_user(site: &Site, which: usize) {
-    wait_for(WORK, || {
-        (as_admin(site, which, "users", &[])["users"][0]["name"] == "vera").then_some(())
+/// Waits until the user created by [`create_user`] exists on a node.
+pub fn wait_user(site: &Site, node_index: usize) {
+    wait_for(WORK_TIMEOUT, || {
+        (as_admin(site, node_index, "users", &[])["users"][0]["name"] == "vera").then_some(())
     })
-    .expect("the node gets the users");
+    .expect("the user is replicated to the node");
 }
 
 #[test]
-fn roles_do_what_they_may_and_strangers_learn_nothing() {
-    scenario("c-console-roles", LIMIT, |lab| {
+fn roles_are_enforced_and_anonymous_requests_rejected() {
+    scenario("c-console-roles", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
@@ -85,8 +97,8 @@ fn roles_do_what_they_may_and_strangers_learn_nothing() {
             },
         );
         let host = &site.nodes[0].host;
-        let (base, word) = link(&site, 0);
-        let at = |path: &str| format!("{base}/api/v1{path}");
+        let (base, token_from_link) = login_link(&site, 0);
+        let url_for = |path: &str| format!("{base}/api/v1{path}");
         for path in [
             "/status",
             "/me",
@@ -97,50 +109,61 @@ fn roles_do_what_they_may_and_strangers_learn_nothing() {
             "/templates",
             &format!("/modules/{MODULE}/sides"),
         ] {
-            let (status, told) = curl(host, &[&at(path)]);
+            let (status, response) = curl(host, &[&url_for(path)]);
             assert_eq!(
-                (status, told["why"].as_str()),
-                (401, Some("nobody is logged in")),
+                (status, response["why"].as_str()),
+                (401, Some("authentication is required")),
                 "{path}"
             );
         }
-        assert_eq!(curl(host, &[&at("/openapi.json")]).1["openapi"], "3.1.0");
-        let log_in = |at: &str, words: Value| {
+        assert_eq!(
+            curl(host, &[&url_for("/openapi.json")]).1["openapi"],
+            "3.1.0"
+        );
+        let log_in = |url_for: &str, text: Value| {
             curl(
                 host,
-                &["-d", &words.to_string(), &format!("{at}/api/v1/login")],
+                &["-d", &text.to_string(), &format!("{url_for}/api/v1/login")],
             )
         };
-        let (status, root) = log_in(&base, json!({ "link": word }));
+        let (status, root) = log_in(&base, json!({ "link": token_from_link }));
         assert_eq!((status, &root["role"]), (200, &json!("admin")), "{root}");
         assert_eq!(
-            log_in(&base, json!({ "link": word })).0,
+            log_in(&base, json!({ "link": token_from_link })).0,
             401,
-            "a link is good once"
+            "a link must be valid only once"
         );
-        let bearer =
-            |token: &Value| format!("Authorization: Bearer {}", token.as_str().expect("a token"));
+        let bearer = |token: &Value| {
+            format!(
+                "Authorization: Bearer {}",
+                token.as_str().expect("the response contains a token")
+            )
+        };
         let admin = bearer(&root["token"]);
         for (name, role) in [("vera", "viewer"), ("otto", "operator")] {
-            let (status, told) = curl(
+            let (status, response) = curl(
                 host,
                 &[
                     "-H",
                     &admin,
                     "-d",
                     &json!({ "name": name, "role": role, "password": "long enough" }).to_string(),
-                    &at("/users"),
+                    &url_for("/users"),
                 ],
             );
-            assert_eq!((status, &told["unreachable"]), (200, &json!([])), "{told}");
+            assert_eq!(
+                (status, &response["unreachable"]),
+                (200, &json!([])),
+                "{response}"
+            );
         }
-        // Users are known on both nodes, and one node's session on the other one.
-        let (other, _) = link(&site, 1);
+        // Users exist on both nodes, and a session from one node is valid on the other.
+        let (other, _) = login_link(&site, 1);
         let (status, vera) = log_in(&other, json!({ "name": "vera", "password": "long enough" }));
         assert_eq!(status, 200, "{vera}");
         let vera = bearer(&vera["token"]);
-        let swap = at(&format!("/modules/{MODULE}/swap"));
-        assert_eq!(curl(host, &["-H", &vera, &at("/status")]).0, 200);
+        let swap = url_for(&format!("/modules/{MODULE}/swap"));
+        assert_eq!(curl(host, &["-H", &vera, &url_for("/status")]).0, 200);
         assert_eq!(curl(host, &["-H", &vera, "-d", "{}", &swap]).0, 403);
         let otto = log_in(&base, json!({ "name": "otto", "password": "long enough" })).1;
         let otto = bearer(&otto["token"]);
@@ -152,13 +175,13 @@ fn roles_do_what_they_may_and_strangers_learn_nothing() {
                     &otto,
                     "-d",
                     r#"{"accept":"outdated"}"#,
-                    &at(&format!("/modules/{MODULE}/promote"))
+                    &url_for(&format!("/modules/{MODULE}/promote"))
                 ]
             )
             .0,
             403
         );
-        // What is only tried is not done, and who may not see files of the configuration does not.
+        // A dry run changes nothing, and an operator may not see the configuration files.
         assert_eq!(
             curl(
                 host,
@@ -167,33 +190,47 @@ fn roles_do_what_they_may_and_strangers_learn_nothing() {
                     &otto,
                     "-d",
                     r#"{"on":false,"dry_run":true}"#,
-                    &at(&format!("/modules/{MODULE}/checks"))
+                    &url_for(&format!("/modules/{MODULE}/checks"))
                 ]
             )
             .0,
             200
         );
-        assert_eq!(site.nodes[0].shown()["checks_on"], true);
-        assert_eq!(curl(host, &["-H", &otto, &at("/differences")]).0, 403);
+        assert_eq!(site.nodes[0].module_status()["checks_on"], true);
+        assert_eq!(curl(host, &["-H", &otto, &url_for("/differences")]).0, 403);
         assert_eq!(
             curl(
                 host,
-                &["-H", &vera, &at(&format!("/modules/{MODULE}/kept"))]
+                &["-H", &vera, &url_for(&format!("/modules/{MODULE}/kept"))]
             )
             .1["kept"],
             json!([])
         );
-        // A module runs commands as root.
-        let create = |who: &str, name: &str, directory: &str| {
+        // Only administrators may create modules, because a module runs commands as root.
+        let create = |credentials: &str, name: &str, directory: &str| {
             let new = json!({ "name": name, "template": "postgresql", "values": { "data_directory": directory } });
-            curl(host, &["-H", who, "-d", &new.to_string(), &at("/modules")]).0
+            curl(
+                host,
+                &[
+                    "-H",
+                    credentials,
+                    "-d",
+                    &new.to_string(),
+                    &url_for("/modules"),
+                ],
+            )
+            .0
         };
         assert_eq!(
-            ["Authorization: none", &vera, &otto].map(|who| create(who, "new", "/srv")),
+            ["Authorization: none", &vera, &otto].map(|credentials| create(
+                credentials,
+                "new",
+                "/srv"
+            )),
             [401, 403, 403]
         );
-        assert_eq!(curl(host, &["-H", &otto, &at("/templates")]).0, 403);
-        let taken = site.nodes[0].data[0].to_str().expect("a text");
+        assert_eq!(curl(host, &["-H", &otto, &url_for("/templates")]).0, 403);
+        let taken = site.nodes[0].data[0].to_str().expect("valid UTF-8");
         for (name, directory) in [
             ("../new", "/srv"),
             ("new", "/srv\"\nboot = 1"),
@@ -203,39 +240,39 @@ fn roles_do_what_they_may_and_strangers_learn_nothing() {
             assert_eq!(create(&admin, name, directory), 400, "{name} {directory}");
         }
         assert!(!host.dir.join("config/modules/new").exists());
-        let (status, told) = curl(host, &["-H", &otto, "-d", r#"{"dry_run":true}"#, &swap]);
+        let (status, response) = curl(host, &["-H", &otto, "-d", r#"{"dry_run":true}"#, &swap]);
         assert!(
-            status == 200 && told["nodes"][0]["follows"].is_string(),
-            "{told}"
+            status == 200 && response["nodes"][0]["follows"].is_string(),
+            "{response}"
         );
-        // What was not known was passed over, and the order carried out.
+        // Regression test: an unknown field was ignored, and the command was executed.
         assert_eq!(
             curl(host, &["-H", &otto, "-d", r#"{"dryrun":true}"#, &swap]).0,
             400
         );
         assert_eq!(curl(host, &["-H", &otto, "-d", "{}", &swap]).0, 200);
         site.wait_roles(1);
-        let (_, told) = curl(host, &["-H", &otto, &at("/events?count=300")]);
-        let ordered = |event: &Value| {
+        let (_, response) = curl(host, &["-H", &otto, &url_for("/events?count=300")]);
+        let is_swap_request = |event: &Value| {
             event["reason_code"] == "ordered"
                 && event["reason"]
                     .as_str()
-                    .is_some_and(|why| why.starts_with("otto ordered swap"))
+                    .is_some_and(|reason| reason.starts_with("otto requested swap"))
         };
         assert!(
-            told["events"]
+            response["events"]
                 .as_array()
                 .expect("events")
                 .iter()
-                .any(ordered),
-            "{told}"
+                .any(is_swap_request),
+            "{response}"
         );
     });
 }
 
 #[test]
-fn a_dry_run_tells_what_both_nodes_will_do() {
-    scenario("c-console-chain", LIMIT, |lab| {
+fn dry_run_lists_steps_on_both_nodes() {
+    scenario("c-console-chain", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -246,85 +283,91 @@ fn a_dry_run_tells_what_both_nodes_will_do() {
         );
         site.nodes.iter_mut().for_each(Node::start_daemon);
         let [a, b] = &site.nodes;
-        let order = |words: &str| a.operate(words.split(' ').chain([MODULE]));
-        let tells = |words: &str, steps: &[&str]| {
-            let mut told = String::new();
-            // The nodes hear of each other a moment later.
-            let found = wait_for(WORK, || {
-                told = a
-                    .try_operate(words.split(' ').chain([MODULE, "--dry-run"]))
+        let run_command = |text: &str| a.run_cli(text.split(' ').chain([MODULE]));
+        let expect_preview = |text: &str, steps: &[&str]| {
+            let mut response = String::new();
+            // Retry, because the nodes learn each other's state with a short delay.
+            let found = wait_for(WORK_TIMEOUT, || {
+                response = a
+                    .try_run_cli(text.split(' ').chain([MODULE, "--dry-run"]))
                     .1;
-                steps.iter().all(|step| told.contains(step)).then_some(())
+                steps
+                    .iter()
+                    .all(|step| response.contains(step))
+                    .then_some(())
             });
-            assert!(found.is_some(), "{words}: {told}");
+            assert!(found.is_some(), "{text}: {response}");
         };
-        tells(
+        expect_preview(
             "promote --accept first",
-            &["1. a takes", "2. b gets the data of a"],
+            &["1. a acquires", "2. b receives the data of a"],
         );
-        order("promote --accept first");
+        run_command("promote --accept first");
         site.wait_roles(0);
-        tells(
+        expect_preview(
             "swap",
             &[
                 "1. a stops the application",
-                "2. a gives up",
-                "3. b takes",
-                "4. a follows b",
-                "5. Later the application moves to a",
+                "2. a releases",
+                "3. b acquires",
+                "4. a becomes the secondary of b",
+                "5. Later the application moves back to a",
             ],
         );
-        order("swap");
+        run_command("swap");
         site.wait_roles(1);
-        tells(
+        expect_preview(
             "stop --node b",
             &[
-                "3. a takes",
+                "3. a acquires",
                 "4. a serves without a second copy",
-                "on b, the service was away for",
+                "on b, the service was unavailable for",
             ],
         );
-        tells(
+        expect_preview(
             "stop --node a",
-            &["1. a stops following", "2. b serves without a second copy"],
+            &[
+                "1. a stops replicating",
+                "2. b serves without a second copy",
+            ],
         );
-        tells(
+        expect_preview(
             "stop",
-            &["1. b stops the application", "3. a is stopped as well"],
+            &["1. b stops the application", "3. a is also stopped"],
         );
-        order("stop --node a");
-        tells(
+        run_command("stop --node a");
+        expect_preview(
             "start",
             &[
-                "1. b goes on serving",
-                "2. a follows b",
-                "3. Later the application moves to a",
+                "1. b continues serving",
+                "2. a becomes the secondary of b",
+                "3. Later the application moves back to a",
             ],
         );
-        b.wait_state("ALONE", WORK);
-        order("stop");
-        tells(
+        b.wait_state("ALONE", WORK_TIMEOUT);
+        run_command("stop");
+        expect_preview(
             "start",
             &[
-                "2. b takes",
-                "3. a follows b",
-                "4. Later the application moves to a",
+                "2. b acquires",
+                "3. a becomes the secondary of b",
+                "4. Later the application moves back to a",
             ],
         );
-        a.order_here("start");
-        tells(
+        a.local_module_request("start");
+        expect_preview(
             "promote --node a --accept outdated",
-            &["1. a takes", "2. a serves without a second copy until b"],
+            &["1. a acquires", "2. a serves without a second copy until b"],
         );
-        order("start");
+        run_command("start");
         site.wait_roles(1);
-        order("failover off");
-        site.plug(1, false);
-        tells(
+        run_command("failover off");
+        site.set_links_up(1, false);
+        expect_preview(
             "promote --node a",
             &[
-                "1. a asks whether it may lead",
-                "2. a takes",
+                "1. a requests promotion",
+                "2. a acquires",
                 "3. a serves without a second copy until b",
             ],
         );
@@ -334,7 +377,7 @@ fn a_dry_run_tells_what_both_nodes_will_do() {
 const TAB: char = '\u{e004}';
 pub const ENTER: char = '\u{e007}';
 
-/// Debian's Chromium, by its driver.
+/// Debian's Chromium, controlled through WebDriver.
 pub struct Browser<'a> {
     host: &'a Host,
     driver: Child,
@@ -343,34 +386,35 @@ pub struct Browser<'a> {
 
 impl Browser<'_> {
     fn open<'a>(host: &'a Host, url: &str) -> Browser<'a> {
-        // A link or a link-local address that came up late made Chromium drop its requests: ERR_NETWORK_CHANGED.
+        // A link or a link-local address that comes up late makes Chromium drop its requests with
+        // ERR_NETWORK_CHANGED.
         host.try_run([
             "sh",
             "-c",
             "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6",
         ]);
-        wait_for(WORK, || {
+        wait_for(WORK_TIMEOUT, || {
             (!host
                 .run(["ip", "link", "show", "up"])
                 .contains("NO-CARRIER"))
             .then_some(())
         })
-        .expect("its links are up");
+        .expect("the host's links are up");
         let mut command = host.command("chromedriver");
         let driver = command
             .args(["--port=9515", "--log-level=OFF"])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .expect("it starts");
+            .expect("start the process");
         let mut browser = Browser {
             host,
             driver,
             session: String::new(),
         };
         let up = || (curl(host, &["http://127.0.0.1:9515/status"]).0 == 200).then_some(());
-        wait_for(WORK, up).expect("the driver answers");
-        // Tests run as root, and as root it starts only so.
+        wait_for(WORK_TIMEOUT, up).expect("chromedriver responds");
+        // Tests run as root, where Chromium starts only with `--no-sandbox`.
         let args = [
             "--headless=new",
             "--no-sandbox",
@@ -379,99 +423,107 @@ impl Browser<'_> {
             "--disable-background-networking",
             "--no-first-run",
         ];
-        let wanted = json!({ "alwaysMatch": { "goog:chromeOptions": { "args": args } } });
-        browser.session = browser.ask("", &json!({ "capabilities": wanted }))["sessionId"]
+        let capabilities = json!({ "alwaysMatch": { "goog:chromeOptions": { "args": args } } });
+        browser.session = browser.call("", &json!({ "capabilities": capabilities }))["sessionId"]
             .as_str()
-            .expect("a session")
+            .expect("the response contains a session ID")
             .to_owned();
-        browser.ask("/url", &json!({ "url": url }));
+        browser.call("/url", &json!({ "url": url }));
         browser.accept_certificate();
         browser
     }
 
-    /// On the hub, by a link of that node.
-    pub fn as_root(site: &Site, which: usize) -> Browser<'_> {
-        let (base, word) = link(site, which);
-        Browser::open(&site.hub, &format!("{base}/#{word}"))
+    /// Opens a browser on the hub, logged in with a root link of the given node.
+    pub fn as_root(site: &Site, node_index: usize) -> Browser<'_> {
+        let (base, token_from_link) = login_link(site, node_index);
+        Browser::open(&site.hub, &format!("{base}/#{token_from_link}"))
     }
 
-    /// To whatever has the focus.
-    fn keys(&self, text: &str) {
+    /// Sends key presses to the focused element.
+    fn send_keys(&self, text: &str) {
         let strokes: Vec<Value> = text
             .chars()
-            .flat_map(|key| ["keyDown", "keyUp"].map(|way| json!({ "type": way, "value": key })))
+            .flat_map(|key| {
+                ["keyDown", "keyUp"].map(|key_action| json!({ "type": key_action, "value": key }))
+            })
             .collect();
-        self.ask(
+        self.call(
             "/actions",
             &json!({ "actions": [{ "type": "key", "id": "keyboard", "actions": strokes }] }),
         );
     }
 
-    /// The text, or the name, of what has the focus.
+    /// Returns the name or text of the focused element.
     fn focused(&self) -> Value {
         self.script("return document.activeElement.name || document.activeElement.innerText")
     }
 
-    fn tab_to(&self, words: &str, then: &str) {
-        let found = wait_for(WORK, || {
-            self.keys(&TAB.to_string());
-            (self.focused() == words).then_some(())
+    fn tab_to(&self, text: &str, then: &str) {
+        let found = wait_for(WORK_TIMEOUT, || {
+            self.send_keys(&TAB.to_string());
+            (self.focused() == text).then_some(())
         });
         assert!(
             found.is_some(),
-            "no key leads to `{words}`: {}",
+            "`{text}` is not reachable by keyboard: {}",
             self.text()
         );
-        self.keys(&format!("{then}{ENTER}"));
+        self.send_keys(&format!("{then}{ENTER}"));
     }
 
     fn change_user(&self, name: &str) {
         self.tab_to("Log out", "");
         self.tab_to("name", &format!("{name}{TAB}long enough"));
-        self.reads(&format!("{name} @"));
+        self.expect_text(&format!("{name} @"));
     }
 
-    /// By hand, as people do: that holds for this one certificate, and the page has to live with it.
+    /// Accepts the certificate warning as a user would. The exception covers only this certificate,
+    /// and the page must work with that.
     fn accept_certificate(&self) {
         self.press("//*[@id='details-button']");
         self.press("//*[@id='proceed-link']");
     }
 
-    fn try_ask(&self, path: &str, body: &Value) -> (u16, Value) {
+    fn try_call(&self, path: &str, body: &Value) -> (u16, Value) {
         let session = if self.session.is_empty() {
             String::new()
         } else {
             format!("/{}", self.session)
         };
-        // The first request starts Chromium, from a cold disk too: only the scenario's own end bounds that.
-        let patience = if session.is_empty() { LIMIT } else { WORK }
-            .as_secs()
-            .to_string();
-        let (status, answer) = curl(
+        // The first request starts Chromium, possibly from a cold disk, so only the scenario's
+        // timeout limits it.
+        let timeout = if session.is_empty() {
+            SCENARIO_TIMEOUT
+        } else {
+            WORK_TIMEOUT
+        }
+        .as_secs()
+        .to_string();
+        let (status, body_json) = curl(
             self.host,
             &[
                 "-m",
-                &patience,
+                &timeout,
                 "-d",
                 &body.to_string(),
                 &format!("http://127.0.0.1:9515/session{session}{path}"),
             ],
         );
-        (status, answer["value"].clone())
+        (status, body_json["value"].clone())
     }
 
-    fn ask(&self, path: &str, body: &Value) -> Value {
-        let (status, answer) = self.try_ask(path, body);
-        assert_eq!(status, 200, "{path}: {answer}");
-        answer
+    fn call(&self, path: &str, body: &Value) -> Value {
+        let (status, body_json) = self.try_call(path, body);
+        assert_eq!(status, 200, "{path}: {body_json}");
+        body_json
     }
 
-    /// Presses what is there by then.
+    /// Clicks the element as soon as it exists.
     pub fn press(&self, xpath: &str) {
         self.act(xpath, "click", &json!({}));
     }
 
-    /// Types into the last field whose label begins so.
+    /// Types into the last field whose label begins with `label`.
     pub fn write(&self, label: &str, text: &str) {
         let field = format!("(//label[starts-with(., '{label}')]/input)[last()]");
         self.act(&field, "clear", &json!({}));
@@ -479,17 +531,17 @@ impl Browser<'_> {
     }
 
     fn script(&self, script: &str) -> Value {
-        self.ask("/execute/sync", &json!({ "script": script, "args": [] }))
+        self.call("/execute/sync", &json!({ "script": script, "args": [] }))
     }
 
-    /// From the API, as whoever is logged in.
+    /// Calls the API from the page, as the logged-in user.
     fn get(&self, path: &str) -> Value {
         let headers = "{ authorization: `Bearer ${sessionStorage.token}` }";
         self.script(&format!("return fetch('/api/v1/{path}', {{ headers: {headers} }}).then((answer) => answer.json())"))
     }
 
-    /// Does something in another tab.
-    fn beside(&self, url: &str, work: impl FnOnce()) {
+    /// Opens `url` in another tab, runs `work`, and returns to the original tab.
+    fn in_new_tab(&self, url: &str, work: impl FnOnce()) {
         let before = curl(
             self.host,
             &[&format!(
@@ -498,16 +550,16 @@ impl Browser<'_> {
             )],
         )
         .1;
-        self.ask("/window", &self.ask("/window/new", &json!({})));
-        self.ask("/url", &json!({ "url": url }));
+        self.call("/window", &self.call("/window/new", &json!({})));
+        self.call("/url", &json!({ "url": url }));
         self.accept_certificate();
         work();
-        self.ask("/window", &json!({ "handle": before["value"] }));
+        self.call("/window", &json!({ "handle": before["value"] }));
     }
 
-    /// What Chromium gives a screen reader.
-    fn accessible(&self) -> Vec<Value> {
-        let tree = self.ask(
+    /// Returns the accessibility tree that Chromium exposes to a screen reader.
+    fn accessibility_tree(&self) -> Vec<Value> {
+        let tree = self.call(
             "/goog/cdp/execute",
             &json!({ "cmd": "Accessibility.getFullAXTree", "params": {} }),
         );
@@ -520,46 +572,50 @@ impl Browser<'_> {
             .collect()
     }
 
-    /// In a live region that a screen reader has.
-    fn hears(&self, words: &str) {
-        fn below(all: &[Value], node: &Value, words: &str) -> bool {
+    /// Waits until `expected` appears in a live region, where a screen reader would announce it.
+    fn expect_announcement(&self, expected: &str) {
+        fn subtree_contains(nodes: &[Value], node: &Value, expected: &str) -> bool {
             node["name"]["value"]
                 .as_str()
-                .is_some_and(|name| name.contains(words))
-                || all
-                    .iter()
-                    .any(|child| child["parentId"] == node["nodeId"] && below(all, child, words))
+                .is_some_and(|name| name.contains(expected))
+                || nodes.iter().any(|child| {
+                    child["parentId"] == node["nodeId"] && subtree_contains(nodes, child, expected)
+                })
         }
-        let heard = wait_for(WORK, || {
-            let all = self.accessible();
-            all.iter()
-                .any(|node| node["role"]["value"] == "status" && below(&all, node, words))
+        let announced = wait_for(WORK_TIMEOUT, || {
+            let nodes = self.accessibility_tree();
+            nodes
+                .iter()
+                .any(|node| {
+                    node["role"]["value"] == "status" && subtree_contains(&nodes, node, expected)
+                })
                 .then_some(())
         });
         assert!(
-            heard.is_some(),
-            "`{words}` is not announced: {}",
+            announced.is_some(),
+            "`{expected}` is not announced: {}",
             self.text()
         );
     }
 
     fn mouse(&self, actions: &Value) {
-        self.ask(
+        self.call(
             "/actions",
             &json!({ "actions": [{ "type": "pointer", "id": "mouse", "actions": actions }] }),
         );
     }
 
-    /// What can be used has a name, and nothing is wider than a phone. `UNDERSTUDY_PICTURES=DIR` keeps pictures at three widths.
-    pub fn fits(&self, name: &str) {
-        for node in self.accessible() {
-            let used = [
+    /// Asserts that every interactive element has an accessible name and that the page fits a
+    /// phone's width. With `UNDERSTUDY_PICTURES=DIR`, also saves screenshots at three widths.
+    pub fn check_layout(&self, name: &str) {
+        for node in self.accessibility_tree() {
+            let is_interactive = [
                 "button", "link", "textbox", "combobox", "checkbox", "dialog", "heading",
             ]
             .iter()
             .any(|role| node["role"]["value"] == *role);
             assert!(
-                !used
+                !is_interactive
                     || node["name"]["value"]
                         .as_str()
                         .is_some_and(|name| !name.is_empty()),
@@ -567,7 +623,7 @@ impl Browser<'_> {
             );
         }
         let chromium = |cmd: &str, params: Value| {
-            self.ask(
+            self.call(
                 "/goog/cdp/execute",
                 &json!({ "cmd": cmd, "params": params }),
             )
@@ -588,39 +644,43 @@ impl Browser<'_> {
                 0,
                 "{name} at {width}"
             );
-            if let Some(folder) = &pictures {
-                let coded = self.host.dir.join("picture");
+            if let Some(dir) = &pictures {
+                let encoded = self.host.dir.join("picture");
                 std::fs::write(
-                    &coded,
+                    &encoded,
                     chromium("Page.captureScreenshot", json!({}))["data"]
                         .as_str()
-                        .expect("a picture"),
+                        .expect("the response contains a screenshot"),
                 )
                 .expect("written");
                 let picture = self
                     .host
-                    .try_run(["base64", "-d", &coded.to_string_lossy()])
+                    .try_run(["base64", "-d", &encoded.to_string_lossy()])
                     .stdout;
-                std::fs::write(format!("{folder}/{name}-{width}.png"), picture).expect("written");
+                std::fs::write(format!("{dir}/{name}-{width}.png"), picture).expect("written");
             }
         }
     }
 
-    fn act(&self, xpath: &str, what: &str, with: &Value) {
+    fn act(&self, xpath: &str, action: &str, parameters: &Value) {
         let pressed = || {
             let (status, found) =
-                self.try_ask("/element", &json!({ "using": "xpath", "value": xpath }));
+                self.try_call("/element", &json!({ "using": "xpath", "value": xpath }));
             let element = found
                 .as_object()
                 .filter(|_| status == 200)?
                 .values()
                 .next()?
                 .as_str()?;
-            (self.try_ask(&format!("/element/{element}/{what}"), with).0 == 200).then_some(())
+            (self
+                .try_call(&format!("/element/{element}/{action}"), parameters)
+                .0
+                == 200)
+                .then_some(())
         };
         assert!(
-            wait_for(WORK, pressed).is_some(),
-            "{xpath} cannot be pressed: {}",
+            wait_for(WORK_TIMEOUT, pressed).is_some(),
+            "cannot interact with {xpath}: {}",
             self.text()
         );
     }
@@ -632,10 +692,10 @@ impl Browser<'_> {
             .to_owned()
     }
 
-    pub fn reads(&self, words: &str) {
+    pub fn expect_text(&self, text: &str) {
         assert!(
-            wait_for(WORK, || self.text().contains(words).then_some(())).is_some(),
-            "no `{words}`: {}",
+            wait_for(WORK_TIMEOUT, || self.text().contains(text).then_some(())).is_some(),
+            "the page does not show `{text}`: {}",
             self.text()
         );
     }
@@ -658,10 +718,11 @@ impl Drop for Browser<'_> {
     }
 }
 
-/// What somebody does who never saw it: opens the link, reads, looks at what a swap would do, and swaps.
+/// Follows the path of a first-time user: open the link, read the status, preview a switchover and
+/// perform it.
 #[test]
-fn a_module_is_swapped_in_a_browser() {
-    scenario("c-console-browser", LIMIT, |lab| {
+fn switchover_works_in_a_browser() {
+    scenario("c-console-browser", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::in_sync(
             lab,
             Setup {
@@ -669,53 +730,59 @@ fn a_module_is_swapped_in_a_browser() {
                 ..Setup::default()
             },
         );
-        let (base, word) = link(&site, 0);
-        let browser = Browser::open(&site.hub, &format!("{base}/#{word}"));
-        browser.reads("has a full copy and takes over if a fails");
+        let (base, token_from_link) = login_link(&site, 0);
+        let browser = Browser::open(&site.hub, &format!("{base}/#{token_from_link}"));
+        browser.expect_text("is in sync and takes over if a fails");
         browser.press(&format!("//main//a[text()='{MODULE}']"));
         browser.press("//button[text()='Switch over']");
-        browser.reads("Preview");
-        assert!(site.nodes[0].state() == "PRIM", "nothing was done yet");
+        browser.expect_text("Preview");
+        assert!(
+            site.nodes[0].state() == "PRIM",
+            "the preview must not change anything"
+        );
         browser.press("//dialog//button[text()='Switch over']");
-        browser.reads("Command accepted.");
+        browser.expect_text("Command accepted.");
         site.wait_roles(1);
-        browser.hears("runs on b");
+        browser.expect_announcement("is running on b");
         browser.press("//button[text()='Close']");
-        browser.reads("runs on b");
-        // News between the two halves of a click.
+        browser.expect_text("is running on b");
+        // A status update arrives between the press and the release of a click.
         browser.press("//a[.='Overview']");
-        wait_for(WORK, || (!browser.text().contains("Restart")).then_some(()))
-            .expect("the overview comes");
+        wait_for(WORK_TIMEOUT, || {
+            (!browser.text().contains("Restart")).then_some(())
+        })
+        .expect("the overview is shown");
         let link = browser.script("return document.querySelector('main a')");
         browser.mouse(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerDown", "button": 0 }]));
-        site.nodes[1].order("failover", json!({ "on": false }));
-        browser.hears("warning: ");
-        browser.reads("Enable automatic failover");
+        site.nodes[1].module_request("failover", json!({ "on": false }));
+        browser.expect_announcement("warning: ");
+        browser.expect_text("Enable automatic failover");
         assert_eq!(browser.script("return document.activeElement"), link);
         browser.mouse(&json!([{ "type": "pointerUp", "button": 0 }]));
-        browser.reads("Restart");
-        browser.reads("Enable automatic failover");
-        browser.fits("module");
+        browser.expect_text("Restart");
+        browser.expect_text("Enable automatic failover");
+        browser.check_layout("module");
         let (before, pulled) = (browser.text(), Instant::now());
         site.cut_between(0, true);
-        wait_for(WORK, || (browser.text() != before).then_some(())).expect("the words change");
+        wait_for(WORK_TIMEOUT, || (browser.text() != before).then_some(()))
+            .expect("the page text changes");
         let changed = pulled.elapsed();
-        browser.reads("not connected");
+        browser.expect_text("not connected");
         eprintln!(
-            "a pulled cable: other words after {changed:.1?}, `not connected` after {:.1?}",
+            "after the link was cut: text changed after {changed:.1?}, `not connected` after {:.1?}",
             pulled.elapsed()
         );
         site.nodes[0].power_off();
-        browser.reads("a is not responding. Continue on another server: b");
-        // It went on saying OK, in green.
-        browser.reads("last known, may be outdated");
+        browser.expect_text("a is not responding. Continue on another server: b");
+        // Regression test: the page kept showing a green OK.
+        browser.expect_text("last known, may be outdated");
     });
 }
 
-/// At the node that does not serve.
+/// Uses the console of the secondary.
 #[test]
-fn a_viewer_reads_and_an_operator_swaps_by_keyboard() {
-    scenario("c-console-people", LIMIT, |lab| {
+fn viewer_reads_and_operator_switches_over_by_keyboard() {
+    scenario("c-console-people", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -723,122 +790,131 @@ fn a_viewer_reads_and_an_operator_swaps_by_keyboard() {
                 ..Setup::default()
             },
         );
-        std::fs::write(site.nodes[1].bare().join("<b>`old\n"), "gives way").expect("written");
+        std::fs::write(site.nodes[1].backing_dir().join("<b>`old\n"), "gives way")
+            .expect("written");
         site.nodes.iter_mut().for_each(Node::start_daemon);
-        site.nodes[0].operate(["promote", MODULE, "--accept", "first", "--replace", "b"]);
+        site.nodes[0].run_cli(["promote", MODULE, "--accept", "first", "--replace", "b"]);
         site.wait_roles(0);
         let browser = Browser::as_root(&site, 1);
         browser.press(&format!("//main//a[.='{MODULE}']"));
-        browser.reads("<b>`old?\n9 B");
-        browser.fits("kept");
-        assert!(site.nodes[0].operate(["kept"]).contains("9 B  <b>`old?\n"));
+        browser.expect_text("<b>`old?\n9 B");
+        browser.check_layout("kept");
+        assert!(site.nodes[0].run_cli(["kept"]).contains("9 B  <b>`old?\n"));
         browser.press("//a[.='Settings']");
         let daemon: Value =
-            serde_json::from_str(&site.nodes[1].operate(["--json", "console"])).expect("JSON");
-        browser.reads(daemon["fingerprint"].as_str().expect("a fingerprint"));
+            serde_json::from_str(&site.nodes[1].run_cli(["--json", "console"])).expect("JSON");
+        browser.expect_text(daemon["fingerprint"].as_str().expect("a fingerprint"));
         for (name, role) in [("vera", "viewer"), ("otto", "operator")] {
             browser.write("Name", name);
             browser.press(&format!("//option[@value='{role}']"));
             browser.write("Password", &format!("long enough{ENTER}"));
-            browser.reads(&format!("Remove: {name}"));
+            browser.expect_text(&format!("Remove: {name}"));
         }
         browser.press("//option[.='de']");
-        browser.reads("Entfernen: vera");
-        browser.fits("settings");
+        browser.expect_text("Entfernen: vera");
+        browser.check_layout("settings");
         browser.press("//option[.='en']");
 
         browser.change_user("vera");
         browser.tab_to("Overview", "");
         browser.tab_to(MODULE, "");
-        browser.reads("well on a: passing");
+        browser.expect_text("well on a: passing");
         browser.press("//*[@class='sides']/section[h3='b'][contains(., 'files: 1,')]");
         assert_eq!(
             browser.script("return document.querySelectorAll('main button').length"),
             0
         );
-        browser.fits("viewer");
-        std::fs::write(site.nodes[0].seen().join("`older"), "").expect("written");
+        browser.check_layout("viewer");
+        std::fs::write(site.nodes[0].mounted_dir().join("`older"), "").expect("written");
         for path in [
             "status".to_owned(),
             format!("modules/{MODULE}/kept"),
             format!("modules/{MODULE}/sides"),
         ] {
-            let told = browser.get(&path).to_string();
+            let response = browser.get(&path).to_string();
             assert!(
-                told.contains("\"files\":") && !told.contains("`old"),
-                "names of files are not for viewers: {told}"
+                response.contains("\"files\":") && !response.contains("`old"),
+                "viewers must not see file names: {response}"
             );
         }
 
         browser.change_user("otto");
         browser.tab_to("Switch over to b", "");
-        browser.reads("a follows b");
+        browser.expect_text("a becomes the secondary of b");
         browser.tab_to("Cancel", "");
         browser.tab_to(MODULE, "");
         browser.tab_to("Switch over", "");
-        browser.reads("a follows b");
+        browser.expect_text("a becomes the secondary of b");
         assert!(!browser.text().contains("Promote"));
         assert_eq!(
             browser.focused(),
             format!("Switch over: {MODULE}"),
-            "a key that is held orders nothing"
+            "holding a key down must not confirm the command"
         );
         browser.tab_to("Switch over", "");
-        browser.reads("well on b: passing");
+        browser.expect_text("well on b: passing");
         browser.tab_to("Close", "");
-        wait_for(WORK, || (browser.focused() == "Switch over").then_some(()))
-            .expect("the focus is where it was");
+        wait_for(WORK_TIMEOUT, || {
+            (browser.focused() == "Switch over").then_some(())
+        })
+        .expect("the focus returns to the button");
         site.wait_roles(1);
 
         let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
-        browser.ask(
+        browser.call(
             "/goog/cdp/execute",
             &json!({ "cmd": "Emulation.setEmulatedMedia", "params": dark }),
         );
         browser.press("//a[.='Settings']");
         browser.press("//option[.='de']");
-        browser.ask("/back", &json!({}));
+        browser.call("/back", &json!({}));
         browser.press("//button[.='Umschalten']");
-        browser.reads("the service was away for");
-        browser.fits("chain");
+        browser.expect_text("the service was unavailable for");
+        browser.check_layout("chain");
         browser.press("//button[.='Abbrechen']");
-        // Real congestion takes a slow link and a load: here it is put into the daemon's answers.
+        // Real congestion needs a slow link and load, so inject it into the daemon's responses
+        // instead.
         browser.script(
             "const parse = JSON.parse, congestion = { bytes: 3 << 20, seconds: 2.5 };
              JSON.parse = (text) => parse(text, (_, on) => (on?.state === 'PRIM' ? { ...on, congestion } : on))",
         );
-        // A status comes only when it is another one.
-        site.nodes[1].order("failover", json!({ "on": false }));
-        browser.reads("Die Replikation staut sich: 3.0 MiB");
-        browser.fits("dark");
+        // A status is sent only when it changes.
+        site.nodes[1].module_request("failover", json!({ "on": false }));
+        browser.expect_text("Die Replikation staut sich: 3.0 MiB");
+        browser.check_layout("dark");
     });
 }
 
-/// `understudy console` on a host that has nothing: its link. It ends with the host.
-fn unconfigured(host: &Host, address: &str) -> String {
+/// Starts `understudy console` on an unconfigured host and returns its link. The process exits with
+/// the host.
+fn start_setup_console(host: &Host, address: &str) -> String {
     let mut command = host.command(understudy());
-    for place in ["config", "state", "run"] {
-        command.arg(format!("--{place}")).arg(host.dir.join(place));
+    for name in ["config", "state", "run"] {
+        command.arg(format!("--{name}")).arg(host.dir.join(name));
     }
     let log = std::fs::File::create(
         host.dir
             .with_file_name(format!("{}-console.log", host.name)),
     )
-    .expect("a log");
+    .expect("create the log");
     let mut child = command
         .args(["console", "--address", address])
         .stdout(Stdio::piped())
         .stderr(log)
         .spawn()
-        .expect("it starts");
-    let said = BufReader::new(child.stdout.take().expect("it is piped"));
+        .expect("start the process");
+    let stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
     std::thread::spawn(move || child.wait());
-    said.lines().next().expect("a link").expect("a text")
+    stdout
+        .lines()
+        .next()
+        .expect("the output contains a link")
+        .expect("valid UTF-8")
 }
 
 #[test]
-fn postgresql_is_protected_in_a_browser_alone() {
-    scenario("c-console-set-up", LIMIT, |lab| {
+fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
+    scenario("c-console-set-up", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("db").display().to_string();
         let fresh_run = |host: &Host| {
             drop(host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/run"]))
@@ -864,14 +940,14 @@ fn postgresql_is_protected_in_a_browser_alone() {
             &format!("{initdb} && echo host all all all trust >> {data}/pg_hba.conf"),
         ]);
         let [first, second, third] = [1, 2, 9].map(|host| site.address(host).to_string());
-        let url = unconfigured(&a.host, &first);
+        let url = start_setup_console(&a.host, &first);
         let browser = Browser::open(hub, &url);
         browser.write("Cluster name", "shop");
 
-        let (base, word) = url.split_once("/#").expect("a word");
-        let at = |path: &str| format!("{base}/api/v1/{path}");
+        let (base, token_from_link) = url.split_once("/#").expect("the link contains a token");
+        let url_for = |path: &str| format!("{base}/api/v1/{path}");
         assert_eq!(
-            ["me", "setup"].map(|path| curl(hub, &[&at(path)]).0),
+            ["me", "setup"].map(|path| curl(hub, &[&url_for(path)]).0),
             [401; 2]
         );
         for path in [
@@ -884,7 +960,11 @@ fn postgresql_is_protected_in_a_browser_alone() {
             assert_eq!(
                 curl(
                     hub,
-                    &["-d", &json!({ "link": word }).to_string(), &at(path)]
+                    &[
+                        "-d",
+                        &json!({ "link": token_from_link }).to_string(),
+                        &url_for(path)
+                    ]
                 )
                 .0,
                 401,
@@ -894,22 +974,22 @@ fn postgresql_is_protected_in_a_browser_alone() {
 
         browser.act("//*[@id='first-name']", "clear", &json!({}));
         browser.act("//*[@id='first-name']", "value", &json!({ "text": "a" }));
-        browser.fits("server");
+        browser.check_layout("server");
         browser.press("//button[.='Create cluster']");
-        browser.reads("causes a split brain");
+        browser.expect_text("causes a split brain");
         for (button, host, address, end) in [
             ("a witness", hub, third, "is the witness"),
             ("the other server", &b.host, second, "now form a cluster"),
         ] {
             browser.press(&format!("//button[.='Invite {button}']"));
-            browser.reads("The code is valid");
-            browser.fits("invitation");
+            browser.expect_text("The code is valid");
+            browser.check_layout("invitation");
             let code = browser.script("return document.getElementById('code').innerText");
-            browser.beside(&unconfigured(host, &address), || {
+            browser.in_new_tab(&start_setup_console(host, &address), || {
                 browser.write("Address of the first", &first);
                 browser.write("Code", code.as_str().expect("a code"));
                 browser.write("Name of this server", &format!("{}{ENTER}", host.name));
-                browser.reads(end);
+                browser.expect_text(end);
             });
         }
         let mut again = hub.command(understudy());
@@ -920,15 +1000,15 @@ fn postgresql_is_protected_in_a_browser_alone() {
             .arg(hub.dir.join("run"))
             .arg("console")
             .output()
-            .expect("it runs");
+            .expect("run the console command");
         assert!(
-            String::from_utf8_lossy(&again.stderr).contains("this machine is a witness"),
+            String::from_utf8_lossy(&again.stderr).contains("it is a witness"),
             "{again:?}"
         );
-        browser.reads("will warn once more");
-        let daemon: Value = serde_json::from_str(&a.operate(["--json", "console"])).expect("JSON");
-        browser.reads(daemon["fingerprint"].as_str().expect("a fingerprint"));
-        browser.fits("cluster");
+        browser.expect_text("will warn once more");
+        let daemon: Value = serde_json::from_str(&a.run_cli(["--json", "console"])).expect("JSON");
+        browser.expect_text(daemon["fingerprint"].as_str().expect("a fingerprint"));
+        browser.check_layout("cluster");
         browser.press("//button[.='Continue']");
         browser.accept_certificate();
 
@@ -938,23 +1018,23 @@ fn postgresql_is_protected_in_a_browser_alone() {
         browser.write("clients", &format!("{}/24", site.address(0)));
         browser.write("address", &format!("192.0.2.1/24{ENTER}"));
         browser.press("//*[@id='found-address']/p[contains(., 'b: no interface')]");
-        browser.fits("findings");
+        browser.check_layout("findings");
         browser.write("address", &format!("{}/24{ENTER}", site.virtual_address()));
         browser.press("//button[.='Create module']");
         browser.press("//button[.='Choose the initial data']");
-        browser.reads("b has nothing, and a has files");
-        browser.reads("Most recently modified:\n\npg_hba.conf");
-        browser.fits("sides");
+        browser.expect_text("b has no files, but a does");
+        browser.expect_text("Most recently modified:\n\npg_hba.conf");
+        browser.check_layout("sides");
         browser.press("//button[.='Use the data on a']");
         let confirm = || {
-            browser.reads("Preview");
+            browser.expect_text("Preview");
             browser.press("//dialog//button[@class='main']");
-            browser.reads("Command accepted.");
+            browser.expect_text("Command accepted.");
             browser.press("//button[.='Close']");
         };
         confirm();
-        browser.reads("Test a switchover now");
-        let sql = |words| {
+        browser.expect_text("Test a switchover now");
+        let sql = |text| {
             hub.run([
                 "psql",
                 "-XAtw",
@@ -963,15 +1043,16 @@ fn postgresql_is_protected_in_a_browser_alone() {
                 "-h",
                 &site.virtual_address().to_string(),
                 "-c",
-                words,
+                text,
             ])
         };
         sql("CREATE TABLE proof AS SELECT 42");
         browser.press("//button[.='Switch over']");
         confirm();
-        browser.reads("has moved from a to b");
-        browser.fits("proof");
-        // One node's authority is good for the other one: at its address, at one that came after its start, and by its name.
+        browser.expect_text("has moved from a to b");
+        browser.check_layout("proof");
+        // One node's certificate authority also validates the other node: by its address, by an
+        // address added after its start, and by its name.
         let authority = hub.dir.join("authority.pem").display().to_string();
         curl(hub, &["-o", &authority, &format!("{base}/authority.pem")]);
         for host in [
@@ -992,12 +1073,13 @@ fn postgresql_is_protected_in_a_browser_alone() {
         }
         assert_eq!(sql("TABLE proof"), "42\n");
         assert_eq!(
-            b.ask("status", &json!({})).expect("it answers")["quorum"]["kind"],
+            b.request("status", &json!({}))
+                .expect("the daemon responds")["quorum"]["kind"],
             "witness"
         );
         assert!(
-            a.operate(["log", MODULE])
-                .contains("root ordered the module from the template postgresql")
+            a.run_cli(["log", MODULE])
+                .contains("root requested creation of the module from template postgresql")
         );
     });
 }

@@ -1,9 +1,10 @@
-//! A container with a volume in the replicated directory, made from the ready module, beneath real daemons: its host is
-//! gone at once under load, the other one runs the container on the same data; the first returns as secondary; then a swap
-//! back. The application in the container keeps the ledger, so every acknowledged operation is looked for.
+//! Runs a container from the module templates, with a volume in the replicated directory, under
+//! real daemons. Its host is powered off under load, and the other host runs the container on the
+//! same data. The first host returns as the secondary, and the module is switched back. The
+//! container runs the ledger application, so every acknowledged operation is checked.
 
-use crate::WORK;
-use crate::stories::host_goes_and_returns;
+use crate::WORK_TIMEOUT;
+use crate::common::fail_over_and_rejoin;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,14 +14,16 @@ use tests::engine::wait_for;
 use tests::hosts::Host;
 use tests::lab::{hand, scenario, tool};
 
-/// A container's start takes some seconds on a busy machine.
+/// Starting a container takes several seconds on a busy machine.
 const LIMIT: Duration = Duration::from_secs(300);
 const IMAGE: &str = "understudy-ledger:1";
-/// This machine's limits are lower than what podman asks for, and its control groups are not ours to change.
+/// The test machine's limits may be lower than podman's defaults, and its cgroups must not be
+/// changed.
 const PODMAN_LIMITS: &str = "--ulimit nofile=1024:1024 --ulimit nproc=1000:1000 --cgroups=disabled";
 
-/// Packs programs with the libraries they need: `$1` is where to, `$2` the archive.
-const PACK: &str = r#"set -e
+/// A script that packs programs and their libraries into an image. `$1` is the staging directory,
+/// `$2` the archive and `$3` the `hand` binary.
+const PACK_SCRIPT: &str = r#"set -e
 root=$1 archive=$2 hand=$3
 for program in "$hand" /bin/sh /bin/cat /bin/rm; do
     for file in $(ldd "$program" | grep -o '/[^ ]*'); do
@@ -35,26 +38,27 @@ strip -o "$root/bin/hand" "$hand"
 tar -C "$root" -cf "$archive" .
 "#;
 
-/// No registry is asked: the image is made of this machine's own programs, and both hosts import the same archive.
-fn pack(dir: &Path) -> PathBuf {
+/// Builds the image archive from this machine's programs, so that no registry is needed. Both hosts
+/// import the same archive.
+fn build_image(dir: &Path) -> PathBuf {
     let (root, archive) = (dir.join("root"), dir.join("image.tar"));
-    let words: Vec<_> = [root.as_path(), &archive, &hand()]
+    let arguments: Vec<_> = [root.as_path(), &archive, &hand()]
         .iter()
         .map(|path| path.as_os_str().to_owned())
         .collect();
     let status = Command::new("sh")
-        .args(["-c", PACK, "-"])
-        .args(words)
+        .args(["-c", PACK_SCRIPT, "-"])
+        .args(arguments)
         .status()
         .expect("run a shell");
-    assert!(status.success(), "the image cannot be packed");
-    fs::remove_dir_all(root).expect("remove what was packed");
+    assert!(status.success(), "failed to build the image");
+    fs::remove_dir_all(root).expect("remove the staging directory");
     archive
 }
 
-/// Storage of the host's own, which outlives a boot; what belongs into /run does not. Control groups as a machine with the
-/// newer kind has them.
-fn boot(host: &Host, archive: &Path) {
+/// Prepares a host for podman: container storage that survives a reboot, an empty `/run`, and
+/// cgroup v2.
+fn boot_podman(host: &Host, archive: &Path) {
     let storage = host.dir.join("storage");
     host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
     host.run([
@@ -63,11 +67,11 @@ fn boot(host: &Host, archive: &Path) {
         "umount -l /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup",
     ]);
     let fresh = !storage.exists();
-    let words = "mkdir -p \"$1\" /var/lib/containers && mount --bind \"$1\" /var/lib/containers";
+    let script = "mkdir -p \"$1\" /var/lib/containers && mount --bind \"$1\" /var/lib/containers";
     host.run([
         "sh".as_ref(),
         "-c".as_ref(),
-        words.as_ref(),
+        script.as_ref(),
         "-".as_ref(),
         storage.as_os_str(),
     ]);
@@ -83,10 +87,10 @@ fn boot(host: &Host, archive: &Path) {
 }
 
 #[test]
-fn a_container_moves_with_its_volume() {
+fn podman_container_fails_over_with_its_volume() {
     scenario("c-podman", LIMIT, |lab| {
-        let (data, archive) = (lab.dir.join("data"), pack(&lab.dir));
-        let on_boot = move |host: &Host| boot(host, &archive);
+        let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
+        let on_boot = move |host: &Host| boot_podman(host, &archive);
         let mut site = Site::for_template(
             lab,
             Setup {
@@ -96,8 +100,8 @@ fn a_container_moves_with_its_volume() {
             vec![data.clone()],
             Box::new(on_boot),
         );
-        fs::write(site.nodes[0].seen().join("open"), "").expect("write into the directory");
-        site.make(
+        fs::write(site.nodes[0].mounted_dir().join("open"), "").expect("write into the directory");
+        site.create_from_template(
             "podman",
             &[
                 format!("directory={}", data.display()),
@@ -111,21 +115,22 @@ fn a_container_moves_with_its_volume() {
                 "strict=yes".to_owned(),
             ],
         );
-        moves_and_returns(site, "c-podman");
+        fail_over_and_switch_back(site, "c-podman");
     });
 }
 
-fn moves_and_returns(mut site: Site, name: &str) {
+fn fail_over_and_switch_back(mut site: Site, name: &str) {
     let (clients, watch) = (site.clients(name), site.watch());
-    host_goes_and_returns(&mut site, &clients, &watch, |_| ());
-    clients.wait_by("b", 200, WORK);
-    site.nodes[1].order_here("swap");
+    fail_over_and_rejoin(&mut site, &clients, &watch, |_| ());
+    clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
+    site.nodes[1].local_module_request("swap");
     site.wait_roles(0);
-    clients.wait_by("a", 200, WORK);
-    site.judge(0, clients, Some(watch));
+    clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+    site.finish_and_check(0, clients, Some(watch));
 }
 
-/// Debian's Docker (`$1`) hides any other. It gets crun, since runc cannot do without control groups.
+/// A script that mounts Debian's Docker (`$1`) over any other installation. It uses crun, because
+/// runc requires cgroups.
 const INSTALL_DOCKER: &str = r#"set -e
 for own in /run /dev/shm /etc/docker /opt/containerd /var/lib/containers; do mkdir -p $own; mount -t tmpfs -o mode=755 tmpfs $own; done
 umount -l /sys/fs/cgroup || :
@@ -135,11 +140,11 @@ mount --bind "$1" /usr/local/bin
 echo '{"default-runtime": "crun", "runtimes": {"crun": {"path": "/usr/bin/crun", "runtimeArgs": ["--cgroup-manager=disabled"]}}}' > /etc/docker/daemon.json
 "#;
 
-fn shell(host: &Host, words: &str, path: &Path) -> String {
+fn shell(host: &Host, script: &str, path: &Path) -> String {
     host.run([
         "sh".as_ref(),
         "-c".as_ref(),
-        format!("unset DOCKER_HOST; {words}").as_ref(),
+        format!("unset DOCKER_HOST; {script}").as_ref(),
         "-".as_ref(),
         path.as_os_str(),
     ])
@@ -150,13 +155,13 @@ fn install_docker(host: &Host) {
 }
 
 fn wait_docker(host: &Host) {
-    let answers = || {
+    let responds = || {
         host.try_run(["docker", "--host=unix:///run/docker.sock", "ps"])
             .status
             .success()
             .then_some(())
     };
-    wait_for(WORK, answers).expect("Docker answers");
+    wait_for(WORK_TIMEOUT, responds).expect("Docker responds");
 }
 
 fn boot_docker(host: &Host, archive: &Path) {
@@ -173,10 +178,11 @@ fn boot_docker(host: &Host, archive: &Path) {
     }
 }
 
-/// Clients come by a published port. `settings` gets the replicated directory, and one that is not.
+/// Runs a Docker scenario in which clients connect through a published port. `settings` receives
+/// the replicated directory and an unreplicated scratch directory.
 fn with_docker(name: &'static str, settings: fn(&str, &Path) -> Vec<String>) {
     scenario(name, LIMIT, move |lab| {
-        let (data, archive) = (lab.dir.join("data"), pack(&lab.dir));
+        let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
         let on_boot = move |host: &Host| boot_docker(host, &archive);
         let mut site = Site::for_template(
             lab,
@@ -193,13 +199,13 @@ fn with_docker(name: &'static str, settings: fn(&str, &Path) -> Vec<String>) {
             format!("address={}/24", site.virtual_address()),
         ]);
         settings.extend(["container=till", "stop_seconds=1", "strict=yes"].map(str::to_owned));
-        site.make("docker", &settings);
-        moves_and_returns(site, name);
+        site.create_from_template("docker", &settings);
+        fail_over_and_switch_back(site, name);
     });
 }
 
 #[test]
-fn a_docker_container_moves_with_its_volume() {
+fn docker_container_fails_over_with_its_volume() {
     with_docker("c-docker", |data, _| {
         vec![
             format!("image={IMAGE}"),
@@ -211,7 +217,7 @@ fn a_docker_container_moves_with_its_volume() {
 }
 
 #[test]
-fn a_compose_project_moves_with_its_volume() {
+fn compose_project_fails_over_with_its_volume() {
     with_docker("c-compose", |data, scratch| {
         let project = serde_json::json!({ "services": { "till": {
             "image": IMAGE,
@@ -226,18 +232,18 @@ fn a_compose_project_moves_with_its_volume() {
     });
 }
 
-/// The second node is given no image and no container but by replication.
+/// The second node gets its images and containers only through replication.
 #[test]
-fn the_engines_whole_storage_moves() {
+fn container_engine_storage_is_replicated() {
     scenario("c-storage", LIMIT, |lab| {
-        let (data, archive) = (lab.dir.join("data"), pack(&lab.dir));
+        let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
         let mut site = Site::for_template(
             lab,
             Setup::default(),
             vec![data.clone()],
             Box::new(install_docker),
         );
-        site.make(
+        site.create_from_template(
             "mirror",
             &[
                 format!("directory={}", data.display()),
@@ -248,7 +254,7 @@ fn the_engines_whole_storage_moves() {
             ("docker", ""),
             ("podman --root \"$1/podman\"", PODMAN_LIMITS),
         ];
-        let [a, b] = [0, 1].map(|which| &site.nodes[which].host);
+        let [a, b] = [0, 1].map(|node_index| &site.nodes[node_index].host);
         let work = "cd /etc; echo *.txt $(cat changed.txt); echo more >> changed.txt; rm -f removed.txt; : > new.txt";
         wait_docker(a);
         for (engine, limits) in engines {
@@ -266,9 +272,10 @@ fn the_engines_whole_storage_moves() {
                 "{engine}"
             );
         }
-        site.nodes[0].order_here("swap");
+        site.nodes[0].local_module_request("swap");
         site.wait_roles(1);
-        // Only an overlay leaves whiteouts: neither has fallen back to copying.
+        // Only overlayfs creates whiteouts, so this proves that neither engine has fallen back to
+        // copying.
         assert_eq!(
             shell(b, "find \"$1\" -type c -name removed.txt", &data)
                 .lines()
@@ -284,6 +291,6 @@ fn the_engines_whole_storage_moves() {
             );
         }
         site.stop_everywhere();
-        site.must_be_equal();
+        site.assert_trees_equal();
     });
 }

@@ -1,45 +1,46 @@
-//! Daemons end and start anew in the middle of load: engine, application and address stay, and are found again.
+//! The daemons are killed and restarted under load. The engine, the application and the address
+//! keep running and are adopted by the new daemon.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 #[test]
-fn engine_and_application_stay() {
-    scenario("c-daemon", LIMIT, |lab| {
+fn engine_and_application_survive_daemon_restarts() {
+    scenario("c-daemon", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::in_sync(lab, Setup::default());
         let (clients, watch) = (site.clients("c-daemon"), site.watch());
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let before = [
-            site.nodes[0].engine(),
-            site.nodes[0].application(),
-            site.nodes[1].engine(),
+            site.nodes[0].engine_pid(),
+            site.nodes[0].application_pid(),
+            site.nodes[1].engine_pid(),
         ];
         site.nodes[0].kill_daemon();
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.nodes[0].start_daemon();
         site.wait_roles(0);
-        clients.wait_by("a", 200, WORK);
-        // In order, as an upgrade does; the secondary's as well.
-        site.nodes[0].end_daemon();
-        site.nodes[1].end_daemon();
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        // Stop both daemons cleanly, as an upgrade does.
+        site.nodes[0].stop_daemon();
+        site.nodes[1].stop_daemon();
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.nodes[0].start_daemon();
         site.nodes[1].start_daemon();
         site.wait_roles(0);
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(
             before,
             [
-                site.nodes[0].engine(),
-                site.nodes[0].application(),
-                site.nodes[1].engine()
+                site.nodes[0].engine_pid(),
+                site.nodes[0].application_pid(),
+                site.nodes[1].engine_pid()
             ]
         );
-        // What was found again can still be handed over.
-        site.nodes[0].order("swap", serde_json::json!({}));
-        clients.wait_by("b", 200, WORK);
+        // The adopted module can still be switched over.
+        site.nodes[0].module_request("swap", serde_json::json!({}));
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.wait_roles(1);
-        site.judge(1, clients, Some(watch));
+        site.finish_and_check(1, clients, Some(watch));
     });
 }

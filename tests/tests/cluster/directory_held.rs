@@ -1,43 +1,43 @@
-//! Somebody uses the replicated directory when the application has to leave it: an administrator's shell, a container, one whom
-//! no signal reaches. The other node does not wait for them.
+//! Other processes use the replicated directory when it must be unmounted: an administrator's
+//! shell, a container, or a process that no signal reaches. They must not delay the other node.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Stdio};
 use tests::cluster::node::Node;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
 use tests::engine::wait_for;
 use tests::lab::scenario;
 
-/// Runs until its input ends, or it is ended.
-fn shell(node: &Node, words: &[&str]) -> Child {
-    let mut command = node.host.command(words[0]);
+/// Starts a shell that runs until its input is closed or it is killed.
+fn shell(node: &Node, arguments: &[&str]) -> Child {
+    let mut command = node.host.command(arguments[0]);
     command
-        .args(&words[1..])
+        .args(&arguments[1..])
         .arg(node.data[0].as_os_str())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
     let mut child = command.spawn().expect("run a shell");
-    let mut input = child.stdin.take().expect("it has an input");
-    input.write_all(b"echo set\n").expect("a shell reads");
-    let mut said = [0; 4];
+    let mut input = child.stdin.take().expect("stdin is piped");
+    input.write_all(b"echo set\n").expect("write to the shell");
+    let mut reply = [0; 4];
     child
         .stdout
         .as_mut()
-        .expect("it has an output")
-        .read_exact(&mut said)
-        .expect("a shell answers");
+        .expect("stdout is piped")
+        .read_exact(&mut reply)
+        .expect("the shell responds");
     child.stdin = Some(input);
     child
 }
 
 fn reasons(node: &Node, code: &str) -> Vec<String> {
-    let log = node.order("log", json!({ "count": 1000 }));
+    let log = node.module_request("log", json!({ "count": 1000 }));
     let events = log["events"].as_array().cloned().unwrap_or_default();
     events
         .iter()
@@ -46,23 +46,25 @@ fn reasons(node: &Node, code: &str) -> Vec<String> {
         .collect()
 }
 
-/// It took 31 s, then it was given up and the application started again where it was; only then the shell was killed.
+/// Regression test: the switchover hung for 31 s, was abandoned, and the application was restarted
+/// on the same node. Only then was the shell killed.
 #[test]
-fn the_other_node_does_not_wait_for_them() {
-    scenario("c-held", LIMIT, |lab| {
+fn directory_users_do_not_delay_switchover() {
+    scenario("c-held", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(lab, Setup::default());
         let (clients, watch) = (site.clients("c-held"), site.watch());
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         let [a, b] = &site.nodes;
         let mut users = [
-            // Heeds no SIGTERM.
+            // This shell ignores SIGTERM.
             shell(a, &["sh", "-c", "cd \"$1\"; exec bash --norc -i", "-"]),
-            // Heeds nothing at all.
+            // This one ignores SIGHUP too.
             shell(
                 a,
                 &["sh", "-c", "cd \"$1\"; trap '' TERM HUP; exec sh", "-"],
             ),
-            // As a container has it: a file, by another name, where our mounts are not seen.
+            // Like a container, this one has a file open under another path, in a namespace without
+            // our mounts.
             shell(
                 a,
                 &[
@@ -75,56 +77,58 @@ fn the_other_node_does_not_wait_for_them() {
                 ],
             ),
         ];
-        a.order("swap", json!({}));
+        a.module_request("swap", json!({}));
         site.wait_roles(1);
-        clients.wait_by("b", 100, WORK);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         for user in &mut users {
             user.wait().expect("wait for a child");
         }
-        let named = reasons(a, "directory_in_use");
+        let reported = reasons(a, "directory_in_use");
         assert!(
             ["bash (pid ", "user root", "open file /mnt/open"]
                 .iter()
-                .all(|word| named.concat().contains(word)),
-            "{named:?}"
+                .all(|expected| reported.concat().contains(expected)),
+            "{reported:?}"
         );
         assert!(
-            !a.codes()
+            !a.reason_codes()
                 .iter()
                 .any(|code| code == "handover_given_up" || code == "directory_cut_off"),
             "{:?}",
-            a.codes()
+            a.reason_codes()
         );
 
-        // This process is none of the host's: nobody there can name or end it.
-        let mut held = File::create(b.seen().join("held")).expect("create a file");
-        held.write_all(b"before").expect("write");
-        b.order_here("stop");
-        b.wait_state("STOP", SOON);
-        a.wait_phase("Alone", SOON);
+        // This process is outside the host's PID namespace, so the daemon can neither identify nor
+        // kill it.
+        let mut open_file = File::create(b.mounted_dir().join("held")).expect("create a file");
+        open_file.write_all(b"before").expect("write");
+        b.local_module_request("stop");
+        b.wait_state("STOP", REACTION_TIMEOUT);
+        a.wait_phase("Alone", REACTION_TIMEOUT);
         assert!(
-            held.write_all(b"after").is_err(),
-            "what nobody replicates was acknowledged"
+            open_file.write_all(b"after").is_err(),
+            "an unreplicated write was acknowledged"
         );
         assert!(
             !reasons(b, "directory_cut_off").is_empty(),
             "{:?}",
-            b.codes()
+            b.reason_codes()
         );
         assert_eq!(
-            std::fs::read(a.seen().join("held")).expect("read a file"),
+            std::fs::read(a.mounted_dir().join("held")).expect("read a file"),
             b"before"
         );
-        b.order_here("start");
+        b.local_module_request("start");
         site.wait_roles(0);
-        site.judge(0, clients, Some(watch));
+        site.finish_and_check(0, clients, Some(watch));
     });
 }
 
-/// The secondary waited for the last word of a primary that had none to say, until the time for a stop was over.
+/// Regression test: the secondary waited until the stop timeout for a clean shutdown message that a
+/// resynchronising primary never sends.
 #[test]
-fn a_stop_in_the_middle_of_a_resync() {
-    scenario("c-stop-joining", LIMIT, |lab| {
+fn stop_during_resync_completes_promptly() {
+    scenario("c-stop-joining", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
@@ -133,57 +137,67 @@ fn a_stop_in_the_middle_of_a_resync() {
             },
         );
         let [a, b] = &site.nodes;
-        b.order_here("stop");
-        b.wait_state("STOP", SOON);
-        a.wait_phase("Alone", SOON);
+        b.local_module_request("stop");
+        b.wait_state("STOP", REACTION_TIMEOUT);
+        a.wait_phase("Alone", REACTION_TIMEOUT);
         let large = vec![7; 30 << 20];
-        std::fs::write(a.seen().join(Path::new("large")), &large).expect("write a large file");
-        b.order_here("start");
-        let arrives = || b.bare().join("large").exists().then_some(());
-        assert!(wait_for(SOON, arrives).is_some(), "no resync begins");
-        assert_eq!(b.shown()["phase"], "Joining");
-        a.order("stop", json!({}));
-        // Less than the minute that an application may take.
+        std::fs::write(a.mounted_dir().join(Path::new("large")), &large)
+            .expect("write a large file");
+        b.local_module_request("start");
+        let has_arrived = || b.backing_dir().join("large").exists().then_some(());
+        assert!(
+            wait_for(REACTION_TIMEOUT, has_arrived).is_some(),
+            "the resync did not begin"
+        );
+        assert_eq!(b.module_status()["phase"], "Joining");
+        a.module_request("stop", json!({}));
+        // This timeout is shorter than the application's stop timeout of one minute.
         site.nodes
             .iter()
-            .for_each(|node| drop(node.wait_state("STOP", SOON)));
+            .for_each(|node| drop(node.wait_state("STOP", REACTION_TIMEOUT)));
     });
 }
 
-/// The very database that was to be protected still ran, and the first promotion killed it.
+/// Regression test: the database that was to be protected was still running, and the first
+/// promotion killed it.
 #[test]
-fn who_works_in_it_at_the_very_first_start_is_left_alone() {
-    scenario("c-held-first", LIMIT, |lab| {
+fn first_start_does_not_kill_directory_users() {
+    scenario("c-held-first", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(lab, Setup::default());
-        std::fs::write(site.nodes[0].bare().join("rows"), "data").expect("write a file");
+        std::fs::write(site.nodes[0].backing_dir().join("rows"), "data").expect("write a file");
         let mut database = shell(
             &site.nodes[0],
             &["sh", "-c", "cd \"$1\"; exec 5>> rows; exec sh", "-"],
         );
         site.nodes.iter_mut().for_each(Node::start_daemon);
-        site.nodes[0].order("start", json!({}));
-        site.nodes[0].order("promote", json!({ "accept": "first" }));
+        site.nodes[0].module_request("start", json!({}));
+        site.nodes[0].module_request("promote", json!({ "accept": "first" }));
         let [a, _] = &site.nodes;
         assert!(
-            wait_for(SOON, || (!reasons(a, "engine_failed").is_empty())
-                .then_some(()))
+            wait_for(REACTION_TIMEOUT, || (!reasons(a, "engine_failed")
+                .is_empty())
+            .then_some(()))
             .is_some(),
             "{:?}",
-            a.codes()
+            a.reason_codes()
         );
-        a.wait("saying who is in the way", SOON, |shown| {
-            shown["trouble"]["why"]
-                .as_str()
-                .is_some_and(|why| why.contains("in use by sh"))
-        });
+        a.wait_for_status(
+            "an error that names the process",
+            REACTION_TIMEOUT,
+            |status| {
+                status["trouble"]["why"]
+                    .as_str()
+                    .is_some_and(|reason| reason.contains("in use by sh"))
+            },
+        );
         assert!(
-            database.try_wait().expect("look at a child").is_none(),
-            "it was killed"
+            database.try_wait().expect("poll the child").is_none(),
+            "the process was killed"
         );
-        // Stopped by its administrator, and the word said again.
+        // The administrator stops the process and repeats the promotion.
         drop(database.stdin.take());
         database.wait().expect("wait for a child");
-        a.order("promote", json!({ "accept": "first" }));
+        a.module_request("promote", json!({ "accept": "first" }));
         site.wait_roles(0);
     });
 }

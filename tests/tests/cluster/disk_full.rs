@@ -1,98 +1,112 @@
-//! The disk of one node is full in the middle of load. The primary's: the application gets the error, and both copies stay
-//! equal. The secondary's: it is dropped with a reason, and is brought up to date when there is room.
+//! One node's disk fills up under load. On the primary, the application gets the error and both
+//! copies stay equal. A full secondary is disconnected with a reason and resynchronised once there
+//! is free space.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
-const SMALL: u64 = 96;
+const SMALL_DISK_MB: u64 = 96;
 
 #[test]
-fn of_the_primary() {
-    scenario("c-full-primary", LIMIT, |lab| {
+fn full_primary_disk_returns_enospc_and_stays_in_sync() {
+    scenario("c-full-primary", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
-                small_disk: Some((0, SMALL)),
+                small_disk: Some((0, SMALL_DISK_MB)),
                 ..Setup::default()
             },
         );
         let (clients, watch) = (site.clients("c-full-primary"), site.watch());
-        clients.wait_by("a", 200, WORK);
-        let application = site.nodes[0].application();
-        let name = site.nodes[0].seen().join("filler");
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        let application = site.nodes[0].application_pid();
+        let name = site.nodes[0].mounted_dir().join("filler");
         let mut filler = File::create(&name).expect("create");
         let mut block = vec![7; 1 << 20];
-        // To the last block: what is left would let small files go on.
+        // Fill the last block too, because small files would fit in any remainder.
         while !block.is_empty() {
             match filler.write_all(&block) {
                 Ok(()) => {}
-                Err(why) => {
-                    assert_eq!(why.kind(), ErrorKind::StorageFull, "{why}");
+                Err(err) => {
+                    assert_eq!(err.kind(), ErrorKind::StorageFull, "{err}");
                     block.truncate(block.len() / 2);
                 }
             }
         }
         drop(filler);
-        // What needs no room is done and acknowledged all the same; nobody takes the lead away.
+        // Operations that need no space are still acknowledged, and no failover occurs.
         assert_eq!(
-            site.nodes[0].shown()["phase"],
+            site.nodes[0].module_status()["phase"],
             "Prim",
             "{:#}",
-            site.nodes[0].shown()
+            site.nodes[0].module_status()
         );
-        fs::write(site.nodes[0].seen().join("one more"), vec![1; 1 << 20])
-            .expect_err("there is no room");
-        fs::remove_file(&name).expect("room can be made");
-        clients.wait_by("a", 300, WORK);
+        fs::write(
+            site.nodes[0].mounted_dir().join("one more"),
+            vec![1; 1 << 20],
+        )
+        .expect_err("the disk is full");
+        fs::remove_file(&name).expect("remove the filler");
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         site.wait_roles(0);
         assert_eq!(
-            site.nodes[0].application(),
+            site.nodes[0].application_pid(),
             application,
             "the application was stopped"
         );
         assert!(
-            !site.nodes[0].codes().contains(&"degraded".to_owned()),
-            "the primary's error dropped the secondary"
+            !site.nodes[0]
+                .reason_codes()
+                .contains(&"degraded".to_owned()),
+            "the primary's error disconnected the secondary"
         );
-        site.judge(0, clients, Some(watch));
+        site.finish_and_check(0, clients, Some(watch));
     });
 }
 
 #[test]
-fn of_the_secondary() {
-    scenario("c-full-secondary", LIMIT, |lab| {
+fn full_secondary_is_disconnected_and_resynced_later() {
+    scenario("c-full-secondary", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
-                small_disk: Some((1, SMALL)),
+                small_disk: Some((1, SMALL_DISK_MB)),
                 ..Setup::default()
             },
         );
         let (clients, watch) = (site.clients("c-full-secondary"), site.watch());
-        clients.wait_by("a", 200, WORK);
-        let application = site.nodes[0].application();
-        let name = site.nodes[0].seen().join("big");
-        fs::write(&name, vec![7; 128 << 20]).expect("the primary has room");
-        let full = |shown: &serde_json::Value| {
-            let told = shown["reason"].as_str().unwrap_or_default();
-            shown["phase"] == "Alone" && (told.contains("full") || told.contains("space"))
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        let application = site.nodes[0].application_pid();
+        let name = site.nodes[0].mounted_dir().join("big");
+        fs::write(&name, vec![7; 128 << 20]).expect("the primary has enough space");
+        let full = |status: &serde_json::Value| {
+            let reason = status["reason"].as_str().unwrap_or_default();
+            status["phase"] == "Alone" && (reason.contains("full") || reason.contains("space"))
         };
-        let shown = site.nodes[0].wait("alone, and telling why", SOON, full);
-        assert_eq!(shown["can_fail_over"]["now"], false, "{shown:#}");
-        clients.wait_by("a", 300, WORK);
-        fs::remove_file(&name).expect("room is made");
+        let status = site.nodes[0].wait_for_status(
+            "the degraded state with its reason",
+            REACTION_TIMEOUT,
+            full,
+        );
+        assert_eq!(status["can_fail_over"]["now"], false, "{status:#}");
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+        fs::remove_file(&name).expect("remove the large file");
         site.wait_roles(0);
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(
-            site.nodes[0].application(),
+            site.nodes[0].application_pid(),
             application,
             "the application was stopped"
         );
-        assert_eq!(clients.tally().by.len(), 1, "only the primary acknowledged");
-        site.judge(0, clients, Some(watch));
+        assert_eq!(
+            clients.stats().by_node.len(),
+            1,
+            "only the primary may acknowledge"
+        );
+        site.finish_and_check(0, clients, Some(watch));
     });
 }

@@ -1,11 +1,11 @@
-//! The primary's engine is killed and the host lives: the other node takes over.
+//! The primary's engine is killed while its host stays up. The other node must take over.
 
-use crate::stories::moves_to_the_other;
+use crate::common::assert_fails_over;
 use tests::cluster::Setup;
 
 #[test]
-fn the_other_node_takes_over() {
-    moves_to_the_other("c-engine", Setup::default(), |_, site| {
+fn killed_engine_triggers_failover() {
+    assert_fails_over("c-engine", Setup::default(), |_, site| {
         site.nodes[0].kill("engine")
     });
 }

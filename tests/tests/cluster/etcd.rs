@@ -1,7 +1,9 @@
-//! An etcd holds what a witness would: it grants once, whatever happens to its members, and nothing from an old snapshot.
-//! Whole clusters with one are in `host_gone.rs`, `witness_away.rs` and `paused.rs`.
+//! Tests etcd as the quorum. It must grant a generation only once, regardless of member failures,
+//! and must grant nothing after being restored from an old snapshot.
+//!
+//! Tests of whole clusters with etcd are in `host_gone.rs`, `witness_away.rs` and `paused.rs`.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use cluster::config;
 use cluster::quorum::witness::{Reply, WitnessRequest};
 use cluster::witness::{EtcdSettings, WitnessClient};
@@ -10,7 +12,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
-use tests::cluster::client::enter;
+use tests::cluster::client::enter_namespace;
 use tests::cluster::etcd::{Etcd, endpoints};
 use tests::engine::wait_for;
 use tests::hosts::Host;
@@ -18,28 +20,29 @@ use tests::lab::scenario;
 use uuid::Uuid;
 
 const SET: Uuid = Uuid::from_u128(77);
-const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;
-/// As a node asks with the profile `lan`.
-const CALL: Duration = Duration::from_secs(1);
+const ADDRESS: Ipv4Addr = Ipv4Addr::LOCALHOST;
+/// The request timeout that a node uses with the `lan` profile.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An etcd on a host of its own, which this thread is on from now on.
+/// Starts etcd on its own host and moves the calling thread into that host's network namespace.
 fn start(lab: &std::sync::Arc<tests::lab::Lab>, count: usize) -> (Host, Etcd) {
     let host = lab.host("hub");
-    enter(&format!("/proc/{}/ns/net", host.first_process())).expect("enter the host's network");
-    let etcd = Etcd::start(&host, HERE, count, None);
+    enter_namespace(&format!("/proc/{}/ns/net", host.init_pid()))
+        .expect("enter the host's network");
+    let etcd = Etcd::start(&host, ADDRESS, count, None);
     (host, etcd)
 }
 
 fn plain(count: usize) -> config::Etcd {
     config::Etcd {
-        endpoints: endpoints(HERE, count),
+        endpoints: endpoints(ADDRESS, count),
         ca: None,
         identity: None,
         login: None,
     }
 }
 
-/// Node `name`, which has a disk of its own.
+/// Creates a client for node `name`, with its own state directory.
 fn client(host: &Host, name: &str, etcd: config::Etcd) -> WitnessClient {
     let state = host.dir.join(name);
     fs::create_dir_all(&state).expect("create a state directory");
@@ -58,26 +61,26 @@ fn claim(by: u16, next: u128) -> WitnessRequest {
     }
 }
 
-/// Asks until there is an answer.
-fn ask(client: &WitnessClient, request: &WitnessRequest) -> Reply {
+/// Retries `request` until there is a response.
+fn request_with_retry(client: &WitnessClient, request: &WitnessRequest) -> Reply {
     let mut failed = None;
-    let answer = wait_for(WORK, || {
+    let response = wait_for(WORK_TIMEOUT, || {
         client
-            .ask(SET, request, CALL)
-            .map_err(|why| failed = Some(why))
+            .send_request(SET, request, CALL_TIMEOUT)
+            .map_err(|err| failed = Some(err))
             .ok()
     });
-    answer.unwrap_or_else(|| panic!("no answer: {failed:?}"))
+    response.unwrap_or_else(|| panic!("no response: {failed:?}"))
 }
 
-/// The pair of generation 1 is in sync.
+/// Registers an in-sync pair in generation 1.
 fn register(client: &WitnessClient) {
     let Reply::Known {
         incarnation,
         record,
-    } = ask(client, &WitnessRequest::Query)
+    } = request_with_retry(client, &WitnessRequest::Query)
     else {
-        panic!("a query is answered")
+        panic!("unexpected response to a query")
     };
     let (version, in_sync) = (
         record.map_or(0, |record| record.version),
@@ -91,7 +94,7 @@ fn register(client: &WitnessClient) {
         in_sync,
     };
     assert_eq!(
-        ask(client, &request),
+        request_with_retry(client, &request),
         Reply::Granted {
             generation: generation(1)
         }
@@ -103,29 +106,29 @@ fn is_granted(reply: &Reply) -> bool {
 }
 
 #[test]
-fn one_claim_is_granted_whatever_happens_to_the_members() {
-    scenario("c-etcd-members", LIMIT, |lab| {
+fn one_claim_is_granted_despite_member_failures() {
+    scenario("c-etcd-members", SCENARIO_TIMEOUT, |lab| {
         let (host, mut etcd) = start(lab, 3);
         let nodes = [1u16, 2].map(|node| client(&host, &node.to_string(), plain(3)));
         assert_eq!(
-            ask(&nodes[0], &claim(1, 2)),
+            request_with_retry(&nodes[0], &claim(1, 2)),
             Reply::Blank,
-            "nobody has registered"
+            "no pair has registered"
         );
         register(&nodes[0]);
         let replies: Vec<Reply> = std::thread::scope(|scope| {
-            let one = |number: u16| {
+            let spawn_claim = |number: u16| {
                 let nodes = &nodes;
                 scope.spawn(move || {
-                    ask(
+                    request_with_retry(
                         &nodes[usize::from(number % 2)],
                         &claim(1 + number % 2, 10 + u128::from(number)),
                     )
                 })
             };
-            let all: Vec<_> = (0..8).map(one).collect();
+            let all: Vec<_> = (0..8).map(spawn_claim).collect();
             all.into_iter()
-                .map(|claim| claim.join().expect("asking does not panic"))
+                .map(|claim| claim.join().expect("the request thread does not panic"))
                 .collect()
         });
         assert_eq!(
@@ -142,94 +145,112 @@ fn one_claim_is_granted_whatever_happens_to_the_members() {
             claim(1 + won % 2, 10 + u128::from(won)),
         );
         assert!(
-            is_granted(&ask(winner, &same)),
-            "the same request gets the same answer"
+            is_granted(&request_with_retry(winner, &same)),
+            "a repeated request gets the same response"
         );
 
-        // Those who ask the leader first wait for it in vain, and go on to another member.
+        // A client that contacts the frozen leader first times out and moves on to another member.
         let leader = etcd.leader(&host);
-        etcd.members[leader].as_ref().expect("it runs").freeze();
-        assert!(is_granted(&ask(winner, &same)));
-        etcd.members[leader].as_ref().expect("it runs").thaw();
+        etcd.members[leader]
+            .as_ref()
+            .expect("the member is running")
+            .freeze();
+        assert!(is_granted(&request_with_retry(winner, &same)));
+        etcd.members[leader]
+            .as_ref()
+            .expect("the member is running")
+            .thaw();
 
-        let left = etcd.leader(&host);
+        let survivor = etcd.leader(&host);
         (0..3)
-            .filter(|&which| which != left)
+            .filter(|&which| which != survivor)
             .for_each(|which| etcd.kill(which));
         for request in [&same, &WitnessRequest::Query] {
-            let answer = winner.ask(SET, request, CALL);
-            assert!(answer.is_err(), "answered without a majority: {answer:?}");
+            let response = winner.send_request(SET, request, CALL_TIMEOUT);
+            assert!(
+                response.is_err(),
+                "responded without a majority: {response:?}"
+            );
         }
-        etcd.run_all(&host);
-        assert!(is_granted(&ask(winner, &same)));
-        assert!(matches!(ask(winner, &claim(1, 99)), Reply::Refused { .. }));
+        etcd.start_members(&host);
+        assert!(is_granted(&request_with_retry(winner, &same)));
+        assert!(matches!(
+            request_with_retry(winner, &claim(1, 99)),
+            Reply::Refused { .. }
+        ));
     });
 }
 
 #[test]
-fn a_snapshot_that_is_put_back_grants_nothing() {
-    scenario("c-etcd-snapshot", LIMIT, |lab| {
+fn restored_snapshot_grants_nothing() {
+    scenario("c-etcd-snapshot", SCENARIO_TIMEOUT, |lab| {
         let (host, mut etcd) = start(lab, 1);
         let nodes = [1u16, 2].map(|node| client(&host, &node.to_string(), plain(1)));
         register(&nodes[0]);
-        let snapshot = etcd.save(&host);
-        // As their daemons do at their start, and every half minute.
+        let snapshot = etcd.save_snapshot(&host);
+        // A daemon does this at startup and every 30 seconds.
         for (client, name) in nodes.iter().zip(["1", "2"]) {
-            client.remember().expect("start a thread");
-            let noted = || {
+            client.enable_rollback_detection().expect("start a thread");
+            let recorded = || {
                 host.dir
                     .join(name)
                     .join("etcd-count")
                     .exists()
                     .then_some(())
             };
-            assert!(wait_for(WORK, noted).is_some(), "node {name} notes nothing");
+            assert!(
+                wait_for(WORK_TIMEOUT, recorded).is_some(),
+                "node {name} did not record the etcd counter"
+            );
         }
-        assert!(is_granted(&ask(&nodes[1], &claim(2, 2))));
-        // The control: whoever remembers nothing is granted the same generation again.
-        etcd.put_back(&host, &snapshot);
-        assert!(is_granted(&ask(
+        assert!(is_granted(&request_with_retry(&nodes[1], &claim(2, 2))));
+        // Control: a client without a recorded counter is granted a successor of the same
+        // generation again.
+        etcd.restore_snapshot(&host, &snapshot);
+        assert!(is_granted(&request_with_retry(
             &client(&host, "forgetful", plain(1)),
             &claim(1, 3)
         )));
 
-        etcd.put_back(&host, &snapshot);
-        assert_eq!(ask(&nodes[0], &claim(1, 3)), Reply::Blank);
-        assert_eq!(ask(&nodes[1], &claim(2, 2)), Reply::Blank);
+        etcd.restore_snapshot(&host, &snapshot);
+        assert_eq!(request_with_retry(&nodes[0], &claim(1, 3)), Reply::Blank);
+        assert_eq!(request_with_retry(&nodes[1], &claim(2, 2)), Reply::Blank);
         register(&nodes[0]);
-        assert!(is_granted(&ask(&nodes[0], &claim(1, 3))));
-        // Nothing at all is left.
-        etcd.control(&host, &["del", "--prefix", "understudy/demo/"]);
-        assert_eq!(ask(&nodes[1], &claim(2, 2)), Reply::Blank);
+        assert!(is_granted(&request_with_retry(&nodes[0], &claim(1, 3))));
+        // Delete all records.
+        etcd.etcdctl(&host, &["del", "--prefix", "understudy/demo/"]);
+        assert_eq!(request_with_retry(&nodes[1], &claim(2, 2)), Reply::Blank);
     });
 }
 
 #[test]
-fn with_certificates_and_a_user() {
-    scenario("c-etcd-tls", LIMIT, |lab| {
+fn tls_and_user_authentication_are_enforced() {
+    scenario("c-etcd-tls", SCENARIO_TIMEOUT, |lab| {
         let host = lab.host("hub");
-        enter(&format!("/proc/{}/ns/net", host.first_process())).expect("enter the host's network");
+        enter_namespace(&format!("/proc/{}/ns/net", host.init_pid()))
+            .expect("enter the host's network");
         let write = |name: &str, text: &str| {
             let path = host.dir.join(name);
             fs::write(&path, text).expect("write a file");
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("make it private");
             path
         };
-        // It vouches for itself, at both ends.
-        let mut wanted =
-            rcgen::CertificateParams::new(vec![HERE.to_string()]).expect("an address is a subject");
-        // A common name would be refused on the way for JSON where there are users.
-        wanted.distinguished_name = rcgen::DistinguishedName::new();
-        wanted
+        // Both sides use the same self-signed certificate.
+        let mut params = rcgen::CertificateParams::new(vec![ADDRESS.to_string()])
+            .expect("an address is a subject");
+        // With authentication enabled, etcd's JSON gateway rejects certificates that have a common
+        // name.
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        params
             .distinguished_name
             .push(rcgen::DnType::OrganizationName, "pair");
         let private = rcgen::KeyPair::generate().expect("make a key");
-        let made = wanted.self_signed(&private).expect("make a certificate");
+        let issued = params.self_signed(&private).expect("make a certificate");
         let (certificate, key) = (
-            write("cert.pem", &made.pem()),
+            write("cert.pem", &issued.pem()),
             write("key.pem", &private.serialize_pem()),
         );
-        let words = |names: [&str; 3]| {
+        let tls_args = |names: [&str; 3]| {
             let files = [&certificate, &key, &certificate].map(|file| file.display().to_string());
             names
                 .iter()
@@ -237,15 +258,15 @@ fn with_certificates_and_a_user() {
                 .flat_map(|(name, file)| [(*name).to_owned(), file])
                 .collect::<Vec<_>>()
         };
-        let mut member = words(["--cert-file", "--key-file", "--trusted-ca-file"]);
+        let mut member = tls_args(["--cert-file", "--key-file", "--trusted-ca-file"]);
         member.push("--client-cert-auth".to_owned());
         let etcd = Etcd::start(
             &host,
-            HERE,
+            ADDRESS,
             1,
-            Some([member, words(["--cert", "--key", "--cacert"])]),
+            Some([member, tls_args(["--cert", "--key", "--cacert"])]),
         );
-        for order in [
+        for command in [
             "user add root:secret",
             "user grant-role root root",
             "role add understudy",
@@ -254,38 +275,44 @@ fn with_certificates_and_a_user() {
             "user grant-role pair understudy",
             "auth enable",
         ] {
-            etcd.control(&host, &order.split(' ').collect::<Vec<_>>());
+            etcd.etcdctl(&host, &command.split(' ').collect::<Vec<_>>());
         }
         let password = write("password", "word\n");
-        let whole = config::Etcd {
+        let full_config = config::Etcd {
             ca: Some(certificate.clone()),
             identity: Some((certificate, key)),
             login: Some(("pair".into(), password.clone())),
             ..plain(1)
         };
-        let node = client(&host, "1", whole.clone());
+        let node = client(&host, "1", full_config.clone());
         register(&node);
-        assert!(is_granted(&ask(&node, &claim(2, 2))));
+        assert!(is_granted(&request_with_retry(&node, &claim(2, 2))));
         let refused = |etcd: config::Etcd| {
             client(&host, "2", etcd)
-                .ask(SET, &WitnessRequest::Query, WORK)
-                .expect_err("it is let in")
+                .send_request(SET, &WitnessRequest::Query, WORK_TIMEOUT)
+                .expect_err("access must be denied")
         };
         assert!(matches!(
             refused(config::Etcd {
                 login: None,
-                ..whole.clone()
+                ..full_config.clone()
             }),
             CallError::Refused(_)
         ));
-        let stranger = refused(config::Etcd {
+        let anonymous = refused(config::Etcd {
             identity: None,
-            ..whole.clone()
+            ..full_config.clone()
         });
-        assert!(matches!(stranger, CallError::Interrupted(_)), "{stranger}");
+        assert!(
+            matches!(anonymous, CallError::Interrupted(_)),
+            "{anonymous}"
+        );
         write("password", "wrong");
-        assert!(matches!(refused(whole.clone()), CallError::Refused(_)));
+        assert!(matches!(
+            refused(full_config.clone()),
+            CallError::Refused(_)
+        ));
         fs::set_permissions(&password, fs::Permissions::from_mode(0o644)).expect("make it public");
-        assert!(refused(whole).to_string().contains("chmod 600"));
+        assert!(refused(full_config).to_string().contains("chmod 600"));
     });
 }

@@ -1,14 +1,16 @@
-//! The host of the preferred node is gone and returns: the application returns to it when both were in sync for a while. Where
-//! `failback` is not set it stays: that is `host_gone`.
+//! The preferred node's host fails and returns. The application fails back once both nodes have
+//! been in sync for a while.
+//!
+//! `host_gone` covers the case without `failback`, in which the application stays.
 
-use crate::stories::host_goes_and_boots;
-use crate::{LIMIT, WORK};
+use crate::common::fail_over_and_reboot;
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 #[test]
-fn the_preferred_node_gets_it_back() {
-    scenario("c-failback", LIMIT, |lab| {
+fn application_fails_back_to_the_preferred_node() {
+    scenario("c-failback", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             failback: true,
             times: "settle = \"3s\"",
@@ -16,21 +18,26 @@ fn the_preferred_node_gets_it_back() {
         };
         let mut site = Site::in_sync(lab, setup);
         let (clients, watch) = (site.clients("c-failback"), site.watch());
-        let before = host_goes_and_boots(&mut site, &clients, &watch, |site| {
-            site.nodes[1].codes().len()
+        let before = fail_over_and_reboot(&mut site, &clients, &watch, |site| {
+            site.nodes[1].reason_codes().len()
         });
-        // `b` serves in sync for a moment only, which its log keeps.
+        // `b` is an in-sync primary only briefly, so check its log rather than its status.
         let [_, b] = &site.nodes;
-        b.wait("in sync", WORK, |_| {
-            b.codes().iter().skip(before).any(|code| code == "in_sync")
+        b.wait_for_status("in sync", WORK_TIMEOUT, |_| {
+            b.reason_codes()
+                .iter()
+                .skip(before)
+                .any(|code| code == "in_sync")
         });
-        clients.wait_by("a", 300, WORK);
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         site.wait_roles(0);
         assert!(
-            site.nodes[1].codes().contains(&"failback".to_owned()),
+            site.nodes[1]
+                .reason_codes()
+                .contains(&"failback".to_owned()),
             "{:?}",
-            site.nodes[1].codes()
+            site.nodes[1].reason_codes()
         );
-        site.judge(0, clients, Some(watch));
+        site.finish_and_check(0, clients, Some(watch));
     });
 }

@@ -1,21 +1,23 @@
-//! A farm beneath the daemon, made from a ready module: real nginx on both nodes, one address, each client served by whom the
-//! share function names; a server is taken out by a command, as its own scripts may, and dies.
+//! Tests a farm created from the nginx template, with real daemons and nginx on both nodes.
+//!
+//! Each client of the shared address must be served by the node that the share function selects,
+//! also when a server is drained, stopped or dead.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use crate::console::{Browser, ENTER};
 use serde_json::json;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
-use tests::cluster::{Node, SOON, Setup, Site};
+use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::wait_for;
 use tests::lab::{Lab, scenario};
 
 const PORT: u16 = 8080;
-/// Clients that are asked for at a time.
+/// The number of clients in one sample.
 const CLIENTS: u16 = 24;
 
-/// Every client has a port of its own, never one that was used before: that would be busy for a minute.
+/// Returns unused client ports. A port that was used before would stay in TIME_WAIT for a minute.
 fn ports() -> std::ops::Range<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(10_000);
     let first = NEXT.fetch_add(CLIENTS, SeqCst);
@@ -33,8 +35,8 @@ fn configuration(lab: &Lab) -> String {
     file.display().to_string()
 }
 
-fn make_module(node: &Node, address: Ipv4Addr, file: &str) {
-    // The distribution's places are common to all hosts of a test.
+fn create_module(node: &Node, address: Ipv4Addr, file: &str) {
+    // The distribution's paths would otherwise be shared by all hosts of the test.
     node.host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
     let settings = [
         "nodes=a,b".to_owned(),
@@ -45,97 +47,108 @@ fn make_module(node: &Node, address: Ipv4Addr, file: &str) {
         format!("check_url=http://127.0.0.1:{PORT}/"),
         "unit=none".to_owned(),
     ];
-    let mut words = vec!["module", "create", "web", "--from", "nginx"];
+    let mut args = vec!["module", "create", "web", "--from", "nginx"];
     settings
         .iter()
-        .for_each(|setting| words.extend(["--set", setting]));
-    node.operate(words);
+        .for_each(|setting| args.extend(["--set", setting]));
+    node.run_cli(args);
 }
 
-/// A farm of nginx on both nodes, and its address.
-fn farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
+/// Starts an nginx farm on both nodes and returns the site and the farm's address.
+fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
     let mut site = Site::prepare(lab, Setup::default());
     let address = site.address(101);
     let file = configuration(lab);
     for node in &mut site.nodes {
-        make_module(node, address, &file);
+        create_module(node, address, &file);
         node.start_daemon();
     }
     for node in &site.nodes {
-        node.ask("start", &json!({ "module": "web", "node": node.name }))
-            .expect("it is carried out");
+        node.request("start", &json!({ "module": "web", "node": node.name }))
+            .expect("the start succeeds");
     }
     (site, address)
 }
 
-/// Who serves each new client: the node's name, empty where nobody answered; and whose it is by the share function.
-fn served(site: &Site, address: Ipv4Addr, asked: usize) -> Vec<(String, String)> {
+/// For each new client, returns the node that served it (empty if none did) and the node that the
+/// share function selects.
+fn sample_clients(site: &Site, address: Ipv4Addr, queried_node: usize) -> Vec<(String, String)> {
     let hub = site.address(9);
-    let ask = |port: u16| {
-        let words = format!(
+    let probe = |port: u16| {
+        let command = format!(
             "curl --silent --max-time 2 --local-port {port} http://{address}:{PORT}/; true"
         );
-        let host = site.hub.run(["sh", "-c", &words]);
-        let told = site.nodes[asked].operate([
+        let host = site.hub.run(["sh", "-c", &command]);
+        let assignment = site.nodes[queried_node].run_cli([
             "farm",
             "whose",
             format!("{hub}:{port}").as_str(),
             "web",
             "--json",
         ]);
-        let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
+        let assignment: serde_json::Value = serde_json::from_str(&assignment).expect("JSON");
         (
             host.rsplit('-')
                 .next()
                 .unwrap_or_default()
                 .trim()
                 .to_owned(),
-            told["rules"][0]["server"]
+            assignment["rules"][0]["server"]
                 .as_str()
                 .unwrap_or_default()
                 .to_owned(),
         )
     };
-    ports().map(ask).collect()
+    ports().map(probe).collect()
 }
 
-type Fits<'a> = &'a dyn Fn(&[(String, String)]) -> bool;
+type Predicate<'a> = &'a dyn Fn(&[(String, String)]) -> bool;
 
-fn until(site: &Site, address: Ipv4Addr, asked: usize, what: &str, fits: Fits<'_>) {
+fn wait_until(
+    site: &Site,
+    address: Ipv4Addr,
+    queried_node: usize,
+    description: &str,
+    predicate: Predicate<'_>,
+) {
     let mut last = Vec::new();
-    let found = wait_for(SOON, || {
-        last = served(site, address, asked);
-        fits(&last).then_some(())
+    let found = wait_for(REACTION_TIMEOUT, || {
+        last = sample_clients(site, address, queried_node);
+        predicate(&last).then_some(())
     });
-    assert!(found.is_some(), "not {what}: {last:?}");
+    assert!(found.is_some(), "not {description}: {last:?}");
 }
 
-/// All clients are where the share function says, and both have some.
-fn shared(clients: &[(String, String)]) -> bool {
-    clients.iter().all(|(by, told)| by == told)
+/// Returns true if every client reached its assigned server and both servers have clients.
+fn is_shared(clients: &[(String, String)]) -> bool {
+    clients.iter().all(|(by, assigned)| by == assigned)
         && ["a", "b"]
             .iter()
             .all(|name| clients.iter().any(|(by, _)| by == name))
 }
 
-fn all_by(name: &'static str) -> impl Fn(&[(String, String)]) -> bool {
-    move |clients| clients.iter().all(|(by, told)| by == name && told == name)
+fn all_served_by(name: &'static str) -> impl Fn(&[(String, String)]) -> bool {
+    move |clients| {
+        clients
+            .iter()
+            .all(|(by, assigned)| by == name && assigned == name)
+    }
 }
 
 #[test]
 fn nginx_on_two_nodes_shares_one_address() {
-    scenario("c-farm", LIMIT, |lab| {
-        let (site, address) = farm(lab);
-        until(&site, address, 1, "shared", &shared);
-        // As a script of the application may say it, on any node.
-        site.nodes[0].operate(["drain", "web", "--node", "a"]);
-        until(&site, address, 1, "all at b", &all_by("b"));
-        site.nodes[0].operate(["undrain", "web", "--node", "a"]);
-        until(&site, address, 1, "shared again", &shared);
-        site.nodes[0].operate(["stop", "web", "--node", "b"]);
-        until(&site, address, 0, "all at a", &all_by("a"));
-        site.nodes[0].operate(["start", "web", "--node", "b"]);
-        until(&site, address, 1, "shared after a return", &shared);
+    scenario("c-farm", SCENARIO_TIMEOUT, |lab| {
+        let (site, address) = start_farm(lab);
+        wait_until(&site, address, 1, "shared", &is_shared);
+        // An application script could run this command on any node.
+        site.nodes[0].run_cli(["drain", "web", "--node", "a"]);
+        wait_until(&site, address, 1, "all at b", &all_served_by("b"));
+        site.nodes[0].run_cli(["undrain", "web", "--node", "a"]);
+        wait_until(&site, address, 1, "shared again", &is_shared);
+        site.nodes[0].run_cli(["stop", "web", "--node", "b"]);
+        wait_until(&site, address, 0, "all at a", &all_served_by("a"));
+        site.nodes[0].run_cli(["start", "web", "--node", "b"]);
+        wait_until(&site, address, 1, "shared after a return", &is_shared);
         let rules = |node: &Node| {
             node.host
                 .run(["nft", "list", "tables"])
@@ -143,11 +156,11 @@ fn nginx_on_two_nodes_shares_one_address() {
                 .count()
         };
         assert!(rules(&site.nodes[0]) > 0);
-        site.nodes[0].operate(["stop", "web"]);
+        site.nodes[0].run_cli(["stop", "web"]);
         for node in &site.nodes {
             assert!(
-                wait_for(SOON, || (rules(node) == 0).then_some(())).is_some(),
-                "{}: rules are left",
+                wait_for(REACTION_TIMEOUT, || (rules(node) == 0).then_some(())).is_some(),
+                "{}: rules remain",
                 node.name
             );
         }
@@ -156,37 +169,37 @@ fn nginx_on_two_nodes_shares_one_address() {
 
 #[test]
 fn the_other_server_takes_the_share_of_a_dead_one() {
-    scenario("c-farm-dead", LIMIT, |lab| {
-        let (mut site, address) = farm(lab);
-        until(&site, address, 1, "shared", &shared);
+    scenario("c-farm-dead", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, address) = start_farm(lab);
+        wait_until(&site, address, 1, "shared", &is_shared);
         site.nodes[0].power_off();
-        until(&site, address, 1, "all at b", &all_by("b"));
+        wait_until(&site, address, 1, "all at b", &all_served_by("b"));
     });
 }
 
 #[test]
-fn the_console_drains_a_server_and_tells_who_has_a_client() {
-    scenario("c-farm-console", LIMIT, |lab| {
-        let (site, _) = farm(lab);
+fn console_drains_a_server_and_looks_up_a_client() {
+    scenario("c-farm-console", SCENARIO_TIMEOUT, |lab| {
+        let (site, _) = start_farm(lab);
         let browser = Browser::as_root(&site, 0);
         browser.press("//main//a[.='web']");
-        browser.reads("a: serving");
-        browser.reads("b: serving");
+        browser.expect_text("a: serving");
+        browser.expect_text("b: serving");
         browser.press("//*[@id='drain-a']");
         browser.press("//dialog//button[.='Drain']");
         browser.press("//button[.='Close']");
-        browser.reads("b: serving, 100 %");
-        browser.fits("farm");
+        browser.expect_text("b: serving, 100 %");
+        browser.check_layout("farm");
         browser.press("//button[.='Find the server for a client']");
         browser.write(
             "Client address",
             &format!("{}:4711{ENTER}", site.address(9)),
         );
-        browser.reads(&format!("{PORT}: b"));
-        browser.fits("whose");
+        browser.expect_text(&format!("{PORT}: b"));
+        browser.check_layout("whose");
         browser.press("//button[.='Close']");
         browser.press("//section[contains(., 'understudy undrain web --node a')]/button");
         browser.press("//dialog//button[.='Undrain']");
-        browser.reads("web runs on a, b.");
+        browser.expect_text("web is running on a, b.");
     });
 }

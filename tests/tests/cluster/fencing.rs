@@ -3,7 +3,7 @@
 //! The agent is `fence_dummy` from Debian's `fence-agents`. It switches a file, and the test turns
 //! that into a real power-off before the agent's wrapper exits.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tests::cluster::setup::{FENCE_AGENT, name};
-use tests::cluster::{Clients, MODULE, Node, SOON, Setup, Site};
+use tests::cluster::{Clients, MODULE, Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::wait_for;
 use tests::lab::{Lab, scenario, understudy};
 
@@ -21,7 +21,7 @@ const FENCE_DUMMY: &str = "/usr/sbin/fence_dummy";
 const FENCING: Setup = Setup {
     fence: Some("delay = \"25s\""),
     times: "look = \"2s\"",
-    ..Setup::USUAL
+    ..Setup::DEFAULT
 };
 
 /// The fence device of both nodes.
@@ -65,7 +65,7 @@ while [ -e \"$UNDERSTUDY_NODE.power\" ]; do sleep 0.05; done
         let file = self.dir.join(format!("{}.power", site.nodes[which].name));
         let is_off = || (fs::read_to_string(&file).ok()? == "off").then_some(());
         assert!(
-            wait_for(SOON, is_off).is_some(),
+            wait_for(REACTION_TIMEOUT, is_off).is_some(),
             "calls: {:?}",
             self.calls()
         );
@@ -78,7 +78,7 @@ fn fencing_scenario(name: &str, body: fn(&Arc<Lab>, &PowerSwitch)) {
     if !Path::new(FENCE_DUMMY).exists() {
         return testbed::skip("fence-agents is not installed");
     }
-    scenario(name, LIMIT, move |lab| {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
         body(lab, &PowerSwitch::install(lab))
     });
 }
@@ -94,25 +94,27 @@ fn confirm(node: &Node, peer: &str) -> Option<i32> {
     let mut command = node.host.command(understudy());
     let boot = format!("{}-{}", node.name, node.boots);
     command.env("UNDERSTUDY_TEST_BOOT_ID", boot);
-    for place in ["config", "state", "run"] {
+    for option in ["config", "state", "run"] {
         command
-            .arg(format!("--{place}"))
-            .arg(node.host.dir.join(place));
+            .arg(format!("--{option}"))
+            .arg(node.host.dir.join(option));
     }
     let status = command.args(["fence", "confirm", peer]).status();
     status.expect("run nsenter").code()
 }
 
 fn wait_module(node: &Node, module: &str, key: &str, expected: &str) {
-    let shown = || {
-        node.ask("status", &json!({ "module": module }))
+    let module_status = || {
+        node.request("status", &json!({ "module": module }))
             .map_or(Value::Null, |status| status["modules"][0].clone())
     };
     assert!(
-        wait_for(SOON, || (shown()[key] == expected).then_some(())).is_some(),
+        wait_for(REACTION_TIMEOUT, || (module_status()[key] == expected)
+            .then_some(()))
+        .is_some(),
         "{}: {key} is not {expected}: {:#}",
         node.name,
-        shown()
+        module_status()
     );
 }
 
@@ -121,12 +123,12 @@ fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
     fencing_scenario("c-fence-one", |lab, switch| {
         let mut site = Site::in_sync(lab, FENCING);
         let clients = site.clients("c-fence-one");
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
 
         site.nodes[0].kill_daemon();
         site.cut_between(0, true);
         switch.execute(&mut site, 1);
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         assert_eq!(switch.calls(), ["b"]);
 
         site.nodes[0].start_daemon();
@@ -135,56 +137,59 @@ fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
         site.wait_roles(0);
         site.cut_between(0, true);
         switch.execute(&mut site, 1);
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         assert_eq!(switch.calls(), ["b", "b"]);
-        assert!(!clients.tally().by.contains_key("b"));
-        site.must_hold(0, &clients.stop());
+        assert!(!clients.stats().by_node.contains_key("b"));
+        site.assert_acked_writes_present(0, &clients.stop());
         let is_logged = || {
             site.nodes[0]
-                .codes()
+                .reason_codes()
                 .contains(&"peer_fenced".into())
                 .then_some(())
         };
-        assert!(wait_for(SOON, is_logged).is_some());
+        assert!(wait_for(REACTION_TIMEOUT, is_logged).is_some());
     });
 }
 
 #[test]
 fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence() {
     fencing_scenario("c-fence-two", |lab, switch| {
-        // With `ack = "disk"`, a power cut alone would not keep a former primary from starting.
+        // With `ack = "disk"`, a power cut alone would not keep a previous primary from starting.
         let setup = Setup {
             modules: 2,
             ack: "disk",
             ..FENCING
         };
         let mut site = Site::prepare(lab, setup);
-        site.many_first_start(SOON);
-        site.wait_all_on(0);
+        site.first_start_all_modules(REACTION_TIMEOUT);
+        site.wait_all_primary_on(0);
         let second = name(1);
         wait_module(&site.nodes[0], &second, "phase", "Prim");
-        site.nodes[0].operate(["swap", second.as_str()]);
+        site.nodes[0].run_cli(["swap", second.as_str()]);
         wait_module(&site.nodes[1], &second, "phase", "Prim");
-        site.wait_all("able to fail over", SOON, |shown| {
-            shown["can_fail_over"]["now"] == true
+        site.wait_all_modules("able to fail over", REACTION_TIMEOUT, |status| {
+            status["can_fail_over"]["now"] == true
         });
-        let clients: [Clients; 2] =
-            [0, 1].map(|number| site.clients_of(number, Duration::from_secs(1), Duration::ZERO));
-        clients[0].wait_by("a", 50, WORK);
-        clients[1].wait_by("b", 50, WORK);
+        let clients: [Clients; 2] = [0, 1].map(|number| {
+            site.start_module_clients(number, Duration::from_secs(1), Duration::ZERO)
+        });
+        clients[0].wait_for_acks_from("a", 50, WORK_TIMEOUT);
+        clients[1].wait_for_acks_from("b", 50, WORK_TIMEOUT);
 
         site.cut_between(0, true);
         switch.execute(&mut site, 1);
-        clients.iter().for_each(|it| it.wait_by("a", 50, WORK));
+        clients
+            .iter()
+            .for_each(|client| client.wait_for_acks_from("a", 50, WORK_TIMEOUT));
 
         boot_into_partition(&mut site, 1);
         for module in [MODULE, second.as_str()] {
             wait_module(&site.nodes[1], module, "reason_code", "consent_needed");
         }
         site.cut_between(0, false);
-        site.wait_all_on(0);
+        site.wait_all_primary_on(0);
         for (number, clients) in clients.into_iter().enumerate() {
-            site.must_hold_of(0, number, &clients.stop());
+            site.assert_module_has_acked_writes(0, number, &clients.stop());
         }
         assert_eq!(switch.calls(), ["b"]);
     });
@@ -201,25 +206,29 @@ fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
         switch.set("fence-hangs-once");
         switch.set("fence-fails");
         let clients = site.clients("c-fence-fails");
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         assert_eq!(confirm(&site.nodes[0], "b"), Some(3), "b is running");
 
         site.cut_between(0, true);
         wait_module(&site.nodes[0], MODULE, "reason_code", "fence_failed");
-        let acknowledged = clients.tally().acknowledged;
-        let (code, text) = site.nodes[0].try_operate(["status", "--check"]);
+        let acknowledged = clients.stats().acknowledged;
+        let (code, text) = site.nodes[0].try_run_cli(["status", "--check"]);
         assert_eq!(code, Some(2), "{text}");
-        assert!(text.contains("took longer than"), "{text}");
-        let (_, text) = site.nodes[0].try_operate(["status", MODULE]);
+        assert!(text.contains("timed out after"), "{text}");
+        let (_, text) = site.nodes[0].try_run_cli(["status", MODULE]);
         assert!(text.contains("fence confirm"), "{text}");
         // The third run begins only after the second has failed.
-        assert!(wait_for(SOON, || (switch.calls().len() >= 3).then_some(())).is_some());
-        assert_eq!(clients.tally().acknowledged, acknowledged);
+        assert!(
+            wait_for(REACTION_TIMEOUT, || (switch.calls().len() >= 3)
+                .then_some(()))
+            .is_some()
+        );
+        assert_eq!(clients.stats().acknowledged, acknowledged);
 
         site.power_off(1);
         assert_eq!(confirm(&site.nodes[0], "b"), Some(0));
-        clients.wait_by("a", 100, WORK);
-        site.must_hold(0, &clients.stop());
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+        site.assert_acked_writes_present(0, &clients.stop());
     });
 }
 
@@ -236,35 +245,35 @@ fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
         site.cut_between(0, true);
         let is_degraded = || {
             site.nodes[0]
-                .codes()
+                .reason_codes()
                 .contains(&"degraded".into())
                 .then_some(())
         };
-        assert!(wait_for(SOON, is_degraded).is_some());
+        assert!(wait_for(REACTION_TIMEOUT, is_degraded).is_some());
         site.cut_between(0, false);
         site.wait_roles(0);
 
         site.stop_everywhere();
-        site.nodes[0].wait("aware that b has stopped", SOON, |shown| {
-            shown["nodes"][1]["state"] == "STOP"
+        site.nodes[0].wait_for_status("aware that b has stopped", REACTION_TIMEOUT, |status| {
+            status["nodes"][1]["state"] == "STOP"
         });
         site.power_off(1);
-        site.nodes[0].order_here("start");
-        site.nodes[0].wait_phase("Alone", SOON);
+        site.nodes[0].local_module_request("start");
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         assert!(switch.calls().is_empty(), "{:?}", switch.calls());
 
         site.power_off(0);
         site.power_on(1);
         let node = &site.nodes[1];
-        node.order_here("start");
+        node.local_module_request("start");
         wait_module(node, MODULE, "reason_code", "consent_needed");
         let accept = json!({ "node": "b", "accept": "outdated" });
-        node.order("promote", accept.clone());
-        assert!(node.codes().contains(&"fence_failed".into()));
+        node.module_request("promote", accept.clone());
+        assert!(node.reason_codes().contains(&"fence_failed".into()));
         wait_module(node, MODULE, "reason_code", "consent_needed");
         assert_eq!(confirm(node, "a"), Some(0));
-        node.order("promote", accept);
-        node.wait_phase("Alone", SOON);
+        node.module_request("promote", accept);
+        node.wait_phase("Alone", REACTION_TIMEOUT);
         assert_eq!(switch.calls(), ["a"]);
     });
 }
@@ -277,22 +286,22 @@ fn several_directories_share_one_run_of_the_agent_on_either_node() {
             ..FENCING
         };
         let mut site = Site::in_sync(lab, setup);
-        site.nodes[0].operate(["swap", MODULE]);
+        site.nodes[0].run_cli(["swap", MODULE]);
         site.wait_roles(1);
         let clients = site.clients("c-fence-dirs");
-        clients.wait_by("b", 100, WORK);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
 
         // The node that is listed first has no delay, so it wins in either role.
         for runs in 1..=2 {
             site.cut_between(0, true);
             switch.execute(&mut site, 1);
-            clients.wait_by("a", 100, WORK);
+            clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
             assert_eq!(switch.calls(), vec!["b"; runs]);
             site.power_on(1);
             site.cut_between(0, false);
             site.wait_roles(0);
         }
-        site.judge(0, clients, None);
+        site.finish_and_check(0, clients, None);
     });
 }
 
@@ -307,34 +316,34 @@ fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
         };
         let mut site = Site::in_sync(lab, setup);
         let clients = site.clients("c-fence-witness");
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
 
-        site.plug(1, false);
-        site.nodes[0].wait_phase("Alone", SOON);
-        clients.wait_by("a", 100, WORK);
-        site.plug(1, true);
+        site.set_links_up(1, false);
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+        site.set_links_up(1, true);
         site.wait_roles(0);
         wait_module(&site.nodes[1], MODULE, "phase", "Second");
         assert!(switch.calls().is_empty(), "{:?}", switch.calls());
 
         switch.set("fence-fails");
-        site.plug(0, false);
+        site.set_links_up(0, false);
         let has_failed = || {
             site.nodes[1]
-                .codes()
+                .reason_codes()
                 .contains(&"fence_failed".into())
                 .then_some(())
         };
-        assert!(wait_for(SOON, has_failed).is_some());
-        assert!(!clients.tally().by.contains_key("b"));
+        assert!(wait_for(REACTION_TIMEOUT, has_failed).is_some());
+        assert!(!clients.stats().by_node.contains_key("b"));
 
         fs::remove_file(switch.dir.join("fence-fails")).expect("repair the device");
         switch.execute(&mut site, 0);
-        clients.wait_by("b", 100, WORK);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         assert!(switch.calls().iter().all(|target| target == "a"));
-        site.plug(0, true);
+        site.set_links_up(0, true);
         site.power_on(0);
         site.wait_roles(1);
-        site.judge(1, clients, None);
+        site.finish_and_check(1, clients, None);
     });
 }

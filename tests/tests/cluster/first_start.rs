@@ -1,126 +1,147 @@
-//! Nobody leads until the operator names the good side; then they serve, replicate, stop and start. Where the good files are on the
-//! other node, that is said first; and whatever gives way is kept.
+//! No node becomes primary until the operator chooses the source. The pair then serves, replicates,
+//! stops and starts normally.
+//!
+//! If the other node appears to have the correct files, the operator is warned first. Replaced
+//! files are saved as a conflict copy.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
 use std::fs;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Node, Setup, Site};
 use tests::lab::scenario;
 
 #[test]
-fn the_operator_names_the_good_side_once() {
-    scenario("c-first", LIMIT, |lab| {
+fn operator_chooses_the_source_only_once() {
+    scenario("c-first", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(lab, Setup::default());
         site.nodes.iter_mut().for_each(Node::start_daemon);
-        site.nodes[0].order("start", json!({}));
+        site.nodes[0].module_request("start", json!({}));
         for node in &site.nodes {
-            let shown = node.wait("waiting for the first start", SOON, |shown| {
-                shown["reason_code"] == "first_start"
-            });
-            assert_eq!(shown["data"], "", "what never was a copy is not a bad one");
+            let status =
+                node.wait_for_status("waiting for the first start", REACTION_TIMEOUT, |status| {
+                    status["reason_code"] == "first_start"
+                });
+            assert_eq!(
+                status["data"], "",
+                "a node without a replica has no data state"
+            );
         }
-        site.nodes[1].order("promote", json!({ "accept": "first" }));
+        site.nodes[1].module_request("promote", json!({ "accept": "first" }));
         site.wait_roles(1);
         let clients = site.clients("c-first");
-        clients.wait_more(300, WORK);
-        let notes = clients.stop();
+        clients.wait_for_acks(300, WORK_TIMEOUT);
+        let acked = clients.stop();
         site.stop_everywhere();
-        site.must_be_equal();
-        // The name of the good side is not needed again.
-        site.nodes[0].order("start", json!({}));
-        // Both have everything: who asks first leads.
-        let leader = site.wait_leader();
-        site.wait_roles(leader);
-        site.must_hold(leader, &notes);
-        site.finish(&notes);
+        site.assert_trees_equal();
+        // The source need not be chosen again.
+        site.nodes[0].module_request("start", json!({}));
+        // Both nodes are up to date, so the first to request promotion becomes primary.
+        let primary = site.wait_for_primary();
+        site.wait_roles(primary);
+        site.assert_acked_writes_present(primary, &acked);
+        site.finish(&acked);
     });
 }
 
-/// Both nodes tell the same of what is kept: trees on `b`, so many.
-fn kept(site: &Site, count: usize) -> Value {
-    let there = |shown: &Value| {
-        let trees = shown["kept"]
+/// Waits until both nodes report `count` conflict copies on `b`, and returns them.
+fn wait_for_conflict_copies(site: &Site, count: usize) -> Value {
+    let has_copies = |status: &Value| {
+        let copies = status["kept"]
             .as_array()
-            .filter(|trees| trees.len() == count);
-        trees.is_some_and(|trees| {
-            trees
+            .filter(|copies| copies.len() == count);
+        copies.is_some_and(|copies| {
+            copies
                 .iter()
-                .all(|tree| tree["node"] == "b" && tree["moving"].is_null())
+                .all(|copy| copy["node"] == "b" && copy["moving"].is_null())
         })
     };
     site.nodes
         .iter()
-        .map(|node| node.wait("knowing what is kept", SOON, there)["kept"].take())
+        .map(|node| {
+            node.wait_for_status(
+                "reporting the conflict copies",
+                REACTION_TIMEOUT,
+                has_copies,
+            )["kept"]
+                .take()
+        })
         .last()
-        .expect("there are two")
+        .expect("there are two nodes")
 }
 
-/// Typed on the wrong node, it replaced the good files by nothing in 1.5 s, and kept none of them.
+/// Regression test: run on the wrong node, the command replaced the good files with an empty tree
+/// in 1.5 s and preserved none of them.
 #[test]
-fn the_wrong_side_is_refused_and_what_gives_way_is_kept() {
-    scenario("c-wrong-side", LIMIT, |lab| {
+fn wrong_source_is_refused_and_replaced_files_are_preserved() {
+    scenario("c-wrong-side", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(lab, Setup::default());
-        let good = site.nodes[1].bare();
+        let good = site.nodes[1].backing_dir();
         fs::create_dir(good.join("deep")).expect("create a directory");
         fs::write(good.join("deep/one"), "the only copy").expect("write a file");
         fs::write(good.join("two"), "of it").expect("write a file");
         site.nodes.iter_mut().for_each(Node::start_daemon);
-        site.nodes[0].order("start", json!({}));
+        site.nodes[0].module_request("start", json!({}));
         for node in &site.nodes {
-            node.wait("waiting for the first start", SOON, |shown| {
-                shown["reason_code"] == "first_start"
+            node.wait_for_status("waiting for the first start", REACTION_TIMEOUT, |status| {
+                status["reason_code"] == "first_start"
             });
         }
-        let (code, told) = site.nodes[0].try_operate(["promote", MODULE, "--accept", "first"]);
-        assert_eq!(code, Some(3), "{told}");
-        for words in [
+        let (code, output) = site.nodes[0].try_run_cli(["promote", MODULE, "--accept", "first"]);
+        assert_eq!(code, Some(3), "{output}");
+        for expected in [
             "a: no files",
             "b: 2 files, 18 B",
             "--node b --accept first`",
             "--node a --accept first --replace b`",
         ] {
-            assert!(told.contains(words), "`{words}` is missing: {told}");
+            assert!(
+                output.contains(expected),
+                "`{expected}` is missing: {output}"
+            );
         }
         assert_eq!(
             fs::read_to_string(good.join("deep/one")).expect("untouched"),
             "the only copy"
         );
 
-        site.nodes[0].operate(["promote", MODULE, "--accept", "first", "--replace", "b"]);
+        site.nodes[0].run_cli(["promote", MODULE, "--accept", "first", "--replace", "b"]);
         site.wait_roles(0);
         assert!(!good.join("two").exists());
-        let trees = kept(&site, 1);
+        let copies = wait_for_conflict_copies(&site, 1);
         assert_eq!(
-            (&trees[0]["files"], &trees[0]["whole"]),
+            (&copies[0]["files"], &copies[0]["whole"]),
             (&json!(2), &json!(true))
         );
-        let id = trees[0]["id"].as_str().expect("a name").to_owned();
-        // From the other node's command line.
-        let place = site.nodes[1].host.dir.join("old");
-        let told = site.nodes[0].operate([
+        let id = copies[0]["id"].as_str().expect("an ID").to_owned();
+        // Export it from the other node's command line.
+        let export_dir = site.nodes[1].host.dir.join("old");
+        let output = site.nodes[0].run_cli([
             "kept",
             MODULE,
             "export",
             &id,
-            place.to_str().expect("a plain name"),
+            export_dir.to_str().expect("a UTF-8 path"),
         ]);
-        assert!(told.contains("on b holds everything"), "{told}");
+        assert!(
+            output.contains("on b contains the complete directory tree"),
+            "{output}"
+        );
         assert_eq!(
-            fs::read_to_string(place.join("deep/one")).expect("copied"),
+            fs::read_to_string(export_dir.join("deep/one")).expect("copied"),
             "the only copy"
         );
-        // Also while nothing runs.
+        // The copies are also listed while the module is stopped.
         site.stop_everywhere();
-        kept(&site, 1);
-        let told = site.nodes[0].operate(["kept", MODULE]);
-        assert!(told.contains(&id) && told.contains("on b"), "{told}");
-        site.nodes[0].order("start", json!({}));
-        let leader = site.wait_leader();
-        site.wait_roles(leader);
-        site.nodes[0].operate(["kept", MODULE, "remove", &id]);
-        kept(&site, 0);
+        wait_for_conflict_copies(&site, 1);
+        let output = site.nodes[0].run_cli(["kept", MODULE]);
+        assert!(output.contains(&id) && output.contains("on b"), "{output}");
+        site.nodes[0].module_request("start", json!({}));
+        let primary = site.wait_for_primary();
+        site.wait_roles(primary);
+        site.nodes[0].run_cli(["kept", MODULE, "remove", &id]);
+        wait_for_conflict_copies(&site, 0);
         site.stop_everywhere();
-        site.must_be_equal();
+        site.assert_trees_equal();
     });
 }

@@ -1,16 +1,16 @@
-//! The link between the nodes comes and goes, both reach the witness: the application stays where it is, whatever moment of a loss
-//! or of a resync the next cut meets.
+//! The link between the nodes flaps while both can reach the witness. The application must not
+//! move, whichever stage of a disconnection or resync the next cut hits.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
-/// Cuts.
-const TIMES: usize = 15;
+/// The number of cuts.
+const CUTS: usize = 15;
 
 #[test]
-fn roles_do_not_move() {
-    scenario("c-flapping", LIMIT * 2, |lab| {
+fn flapping_link_does_not_change_roles() {
+    scenario("c-flapping", SCENARIO_TIMEOUT * 2, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
@@ -19,39 +19,44 @@ fn roles_do_not_move() {
             },
         );
         let (clients, watch) = (site.clients("c-flapping"), site.watch());
-        clients.wait_by("a", 200, WORK);
-        let application = site.nodes[0].application();
-        for time in 0..TIMES {
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        let application = site.nodes[0].application_pid();
+        for round in 0..CUTS {
             site.cut_between(0, true);
-            match time % 3 {
-                // Over before anybody notices.
+            match round % 3 {
+                // The cut heals before it is detected.
                 0 => {}
-                // Noticed, and healed at once.
-                1 => drop(site.nodes[0].wait_phase("Alone", WORK)),
-                // The application goes on alone for a while.
+                // The cut is detected and then heals immediately.
+                1 => drop(site.nodes[0].wait_phase("Alone", WORK_TIMEOUT)),
+                // The application runs degraded for a while.
                 _ => {
-                    site.nodes[0].wait_phase("Alone", WORK);
-                    clients.wait_by("a", 50, WORK);
+                    site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+                    clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
                 }
             }
             site.cut_between(0, false);
-            match time % 4 {
-                0 => clients.wait_by("a", 20, WORK),
-                // As soon as it follows. A short resync may be over before anybody looks, and an unnoticed cut brings none.
-                1 => drop(site.nodes[1].wait_state("SECOND", WORK)),
-                2 => drop(site.nodes[1].wait_phase("Second", WORK)),
-                // The next cut comes at once.
+            match round % 4 {
+                0 => clients.wait_for_acks_from("a", 20, WORK_TIMEOUT),
+                // Cut again as soon as it is the secondary. A short resync may finish between
+                // polls, and an undetected cut causes none.
+                1 => drop(site.nodes[1].wait_state("SECOND", WORK_TIMEOUT)),
+                2 => drop(site.nodes[1].wait_phase("Second", WORK_TIMEOUT)),
+                // The next cut follows immediately.
                 _ => {}
             }
         }
         site.wait_roles(0);
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(
-            site.nodes[0].application(),
+            site.nodes[0].application_pid(),
             application,
             "the application was stopped"
         );
-        assert_eq!(clients.tally().by.len(), 1, "only the primary acknowledged");
-        site.judge(0, clients, Some(watch));
+        assert_eq!(
+            clients.stats().by_node.len(),
+            1,
+            "only the primary may acknowledge"
+        );
+        site.finish_and_check(0, clients, Some(watch));
     });
 }

@@ -1,8 +1,10 @@
-//! A folder of the daemon's own is full. First the run directories of both nodes are full, to the last byte, and nobody reads what
-//! daemons and witness log. Then one node is lost, and then the other: whoever is left serves. A line that could not be written
-//! stopped the module for good, and an engine could not be started.
+//! Regression tests for full daemon directories.
+//!
+//! In the first test, the run directories of both nodes are completely full, and the logs of the
+//! daemons cannot be written. Each node is then lost in turn, and the survivor must serve.
+//! Previously, a failed log write stopped the module permanently, and engines could not be started.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use tests::cluster::node::fill;
 use tests::cluster::{Setup, Site};
@@ -10,8 +12,8 @@ use tests::engine::{closed_pipe, full_disk};
 use tests::lab::scenario;
 
 #[test]
-fn whoever_is_left_serves() {
-    scenario("c-run-full", LIMIT, |lab| {
+fn survivor_serves_with_full_run_directories() {
+    scenario("c-run-full", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -19,14 +21,16 @@ fn whoever_is_left_serves() {
                 ..Setup::default()
             },
         );
-        site.nodes.iter().for_each(|node| node.small_run());
+        site.nodes
+            .iter()
+            .for_each(|node| node.mount_small_run_dir());
         site.nodes[0].log = Some(full_disk);
         site.nodes[1].log = Some(closed_pipe);
         site.first_start();
         site.nodes.iter().for_each(|node| node.fill_run());
         let (text, (code, check)) = (
-            site.nodes[0].operate(["status"]),
-            site.nodes[0].try_operate(["status", "--check"]),
+            site.nodes[0].run_cli(["status"]),
+            site.nodes[0].try_run_cli(["status", "--check"]),
         );
         assert!(text.contains("run is nearly full"), "{text}");
         assert!(
@@ -35,30 +39,30 @@ fn whoever_is_left_serves() {
         );
 
         let (clients, watch) = (site.clients("c-run-full"), site.watch());
-        clients.wait_by("a", 200, WORK);
-        watch.excuse(1);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        watch.exclude(1);
         site.power_off(1);
-        site.nodes[0].wait_phase("Alone", WORK);
-        clients.wait_by("a", 200, WORK);
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.boot(1);
-        watch.back(1, site.nodes[1].host.first_process());
-        site.nodes[1].small_run();
+        watch.include(1, site.nodes[1].host.init_pid());
+        site.nodes[1].mount_small_run_dir();
         site.nodes[1].start_daemon();
         site.wait_roles(0);
 
         site.nodes[1].fill_run();
-        watch.excuse(0);
+        watch.exclude(0);
         site.power_off(0);
-        clients.wait_by("b", 200, WORK);
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.boot(0);
-        watch.back(0, site.nodes[0].host.first_process());
+        watch.include(0, site.nodes[0].host.init_pid());
         site.nodes[0].start_daemon();
         site.wait_roles(1);
-        site.judge(1, clients, Some(watch));
+        site.finish_and_check(1, clients, Some(watch));
     });
 }
 
-/// The number of a daemon's last start, as its disk has it.
+/// Returns the epoch of a daemon's last start, as stored on its disk.
 fn epoch(site: &Site, which: usize) -> u64 {
     let host = &site.nodes[which].host;
     std::fs::read_to_string(host.view(&host.dir.join("state/epoch")))
@@ -68,11 +72,13 @@ fn epoch(site: &Site, which: usize) -> u64 {
         .expect("a number")
 }
 
-/// The same of the state directories, the witness' included, which are as full after each boot. An operator's order was forgotten by
-/// then, and the witness, which could write nothing, let nobody go on.
+/// Fills the state directories, including the witness's, and keeps them full across boots.
+///
+/// Previously, an operator's command was lost after a reboot, and a witness that could not write
+/// granted nothing.
 #[test]
-fn whoever_is_left_serves_without_a_state_directory() {
-    scenario("c-state-full", LIMIT, |lab| {
+fn survivor_serves_with_full_state_directories() {
+    scenario("c-state-full", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -81,59 +87,64 @@ fn whoever_is_left_serves_without_a_state_directory() {
             },
         );
         site.kill_witness();
-        let memory = site.hub.small_disk("state", "ext4", 8);
+        let witness_disk = site.hub.small_disk("state", "ext4", 8);
         site.start_witness();
-        site.nodes.iter().for_each(|node| node.small_state());
+        site.nodes
+            .iter()
+            .for_each(|node| node.mount_small_state_dir());
         site.first_start();
         site.nodes.iter().for_each(|node| node.fill("state"));
-        fill(&site.hub.view(&memory));
-        let text = site.nodes[0].operate(["status"]);
+        fill(&site.hub.view(&witness_disk));
+        let text = site.nodes[0].run_cli(["status"]);
         assert!(text.contains("state is nearly full"), "{text}");
 
         let (clients, watch) = (site.clients("c-state-full"), site.watch());
-        clients.wait_by("a", 200, WORK);
-        for (lost, left) in [(1, 0), (0, 1)] {
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        for (lost, survivor) in [(1, 0), (0, 1)] {
             let before = epoch(&site, lost);
-            watch.excuse(lost);
+            watch.exclude(lost);
             site.power_off(lost);
-            clients.wait_by(["a", "b"][left], 200, WORK);
-            site.nodes[left].wait_phase("Alone", WORK);
+            clients.wait_for_acks_from(["a", "b"][survivor], 200, WORK_TIMEOUT);
+            site.nodes[survivor].wait_phase("Alone", WORK_TIMEOUT);
             site.boot(lost);
-            watch.back(lost, site.nodes[lost].host.first_process());
-            site.nodes[lost].small_state();
+            watch.include(lost, site.nodes[lost].host.init_pid());
+            site.nodes[lost].mount_small_state_dir();
             site.nodes[lost].start_daemon();
-            site.wait_roles(left);
+            site.wait_roles(survivor);
             assert!(
                 epoch(&site, lost) > before,
-                "this start is not counted: with a clock that steps back the next one would seem older"
+                "the epoch was not stored, so the next start would look older if the clock stepped back"
             );
         }
-        site.nodes[1].order("swap", json!({}));
+        site.nodes[1].module_request("swap", json!({}));
         site.wait_roles(0);
-        site.nodes[1].order_here("stop");
-        site.nodes[0].wait_phase("Alone", WORK);
-        watch.excuse(1);
+        site.nodes[1].local_module_request("stop");
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        watch.exclude(1);
         site.power_off(1);
         site.boot(1);
-        watch.back(1, site.nodes[1].host.first_process());
-        site.nodes[1].small_state();
+        watch.include(1, site.nodes[1].host.init_pid());
+        site.nodes[1].mount_small_state_dir();
         site.nodes[1].start_daemon();
-        site.nodes[1].wait_state("STOP", WORK);
-        site.nodes[1].order_here("start");
+        site.nodes[1].wait_state("STOP", WORK_TIMEOUT);
+        site.nodes[1].local_module_request("start");
         site.wait_roles(0);
-        clients.wait_by("a", 200, WORK);
-        // With room again, what happens is recorded behind what could not be.
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        // Once there is space again, new events are appended after those that could not be written.
         let state = site.nodes[0]
             .host
             .view(&site.nodes[0].host.dir.join("state"));
-        std::fs::remove_file(state.join("filler")).expect("make room");
-        site.nodes[0].order("swap", json!({}));
+        std::fs::remove_file(state.join("filler")).expect("free space");
+        site.nodes[0].module_request("swap", json!({}));
         site.wait_roles(1);
         assert!(
-            site.nodes[0].codes().iter().any(|code| code == "in_sync"),
+            site.nodes[0]
+                .reason_codes()
+                .iter()
+                .any(|code| code == "in_sync"),
             "{:?}",
-            site.nodes[0].codes()
+            site.nodes[0].reason_codes()
         );
-        site.judge(1, clients, Some(watch));
+        site.finish_and_check(1, clients, Some(watch));
     });
 }

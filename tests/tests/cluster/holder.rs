@@ -1,14 +1,14 @@
-//! The control of the judge of the virtual address: an address that is on both hosts must be found.
+//! Negative control for the virtual IP monitor: it must detect an address that is on both hosts.
 
-use crate::LIMIT;
-use tests::cluster::site::SOON;
-use tests::cluster::{Setup, Site, holder};
+use crate::SCENARIO_TIMEOUT;
+use tests::cluster::site::REACTION_TIMEOUT;
+use tests::cluster::{Setup, Site, vip_monitor};
 use tests::engine::wait_for;
 use tests::lab::scenario;
 
 #[test]
-fn an_address_on_both_hosts_is_found() {
-    scenario("c-holder", LIMIT, |lab| {
+fn monitor_detects_an_address_on_both_hosts() {
+    scenario("c-holder", SCENARIO_TIMEOUT, |lab| {
         let site = Site::prepare(lab, Setup::default());
         let address = site.virtual_address();
         let alone = site.watch();
@@ -24,16 +24,19 @@ fn an_address_on_both_hosts_is_found() {
             ]);
         };
         put(0, "add");
-        assert!(holder::has(site.nodes[0].host.first_process(), address));
-        assert!(wait_for(SOON, || (alone.looks() > 20).then_some(())).is_some());
-        alone.stop().must_be_one();
+        assert!(vip_monitor::has_address(
+            site.nodes[0].host.init_pid(),
+            address
+        ));
+        assert!(wait_for(REACTION_TIMEOUT, || (alone.samples() > 20).then_some(())).is_some());
+        alone.stop().assert_no_overlap();
         let both = site.watch();
         put(1, "add");
         assert!(
-            wait_for(SOON, || both.has_found().then_some(())).is_some(),
-            "the judge sees nothing"
+            wait_for(REACTION_TIMEOUT, || both.has_overlap().then_some(())).is_some(),
+            "the monitor missed the overlap"
         );
         put(1, "del");
-        assert!(!both.stop().both.is_empty());
+        assert!(!both.stop().overlaps.is_empty());
     });
 }

@@ -1,36 +1,38 @@
-//! The host of the primary is gone at once, under load: the other one takes over. It returns as secondary, while the
-//! application goes on.
+//! The primary's host loses power under load, and the other node takes over. The host then returns
+//! as secondary while the application keeps running.
 
-use crate::stories::host_goes_and_returns;
-use crate::{LIMIT, WORK};
+use crate::common::fail_over_and_rejoin;
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
-fn the_host_of_the_primary_is_gone(name: &'static str, setup: Setup) {
-    scenario(name, LIMIT, move |lab| {
+fn run_primary_host_loss(name: &'static str, setup: Setup) {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut site = Site::in_sync(lab, setup);
         let (clients, watch) = (site.clients(name), site.watch());
-        let application = host_goes_and_returns(&mut site, &clients, &watch, |site| {
-            site.nodes[1].application().expect("the application runs")
+        let application = fail_over_and_rejoin(&mut site, &clients, &watch, |site| {
+            site.nodes[1]
+                .application_pid()
+                .expect("the application is running")
         });
-        clients.wait_by("b", 300, WORK);
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         assert_eq!(
-            site.nodes[1].application(),
+            site.nodes[1].application_pid(),
             Some(application),
             "the application was stopped by the return of the other node"
         );
-        site.judge(1, clients, Some(watch));
+        site.finish_and_check(1, clients, Some(watch));
     });
 }
 
 #[test]
-fn without_a_quorum() {
-    the_host_of_the_primary_is_gone("c-gone", Setup::default());
+fn failover_without_a_quorum() {
+    run_primary_host_loss("c-gone", Setup::default());
 }
 
 #[test]
-fn with_a_witness() {
-    the_host_of_the_primary_is_gone(
+fn failover_with_a_witness() {
+    run_primary_host_loss(
         "c-gone-witness",
         Setup {
             witness: true,
@@ -40,8 +42,8 @@ fn with_a_witness() {
 }
 
 #[test]
-fn with_etcd() {
-    the_host_of_the_primary_is_gone(
+fn failover_with_etcd() {
+    run_primary_host_loss(
         "c-gone-etcd",
         Setup {
             witness: true,
@@ -51,13 +53,13 @@ fn with_etcd() {
     );
 }
 
-/// In the middle of an upgrade.
+/// Simulates a failover in the middle of an upgrade.
 #[test]
-fn of_the_last_version() {
-    the_host_of_the_primary_is_gone(
+fn failover_from_the_previous_protocol_version() {
+    run_primary_host_loss(
         "c-gone-older",
         Setup {
-            older: Some(0),
+            old_protocol_node: Some(0),
             ..Setup::default()
         },
     );

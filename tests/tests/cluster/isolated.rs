@@ -1,64 +1,66 @@
-//! No quorum, and the nodes are isolated from each other: both go on. When they meet again one gives way by rule, and what
-//! only it had is kept.
+//! Without a quorum, a partition causes a split brain. When the nodes reconnect, one yields by a
+//! fixed rule, and its changes are saved as a conflict copy.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::Value;
 use tests::cluster::client::Clients;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::lab::scenario;
 use tests::ledger::{Register, check_final, read_all};
 use tests::rng::seed;
 
 #[test]
-fn both_go_on_and_are_healed() {
-    scenario("c-isolated", LIMIT, |lab| {
+fn split_brain_is_resolved_with_a_conflict_copy() {
+    scenario("c-isolated", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(lab, Setup::default());
-        let hub = site.hub.first_process();
-        let first = Clients::numbered(hub, site.own_socket(0), 0, 1, seed("c-isolated"));
-        first.wait_by("a", 200, WORK);
+        let hub = site.hub.init_pid();
+        let first = Clients::start_numbered(hub, site.node_socket(0), 0, 1, seed("c-isolated"));
+        first.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.cut_between(0, true);
-        site.nodes[0].wait_phase("Alone", SOON);
-        site.nodes[1].wait_phase("Alone", SOON);
-        let second = Clients::numbered(hub, site.own_socket(1), 1, 1, seed("c-isolated"));
-        second.wait_by("b", 200, WORK);
-        first.wait_by("a", 200, WORK);
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+        let second = Clients::start_numbered(hub, site.node_socket(1), 1, 1, seed("c-isolated"));
+        second.wait_for_acks_from("b", 200, WORK_TIMEOUT);
+        first.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let lost = second.stop();
         assert!(!lost.is_empty());
         site.cut_between(0, false);
-        // The one that led before goes on.
+        // The previous primary wins.
         site.wait_roles(0);
-        first.wait_by("a", 100, WORK);
-        let notes = first.stop();
-        check_final(&notes, &read_all(&site.nodes[0].seen(), 1)).must_be_clean();
-        // Both nodes say so, wherever it lies.
-        let keeps =
-            |shown: &Value| shown["kept"][0]["node"] == "b" && shown["kept"][0]["whole"] == true;
+        first.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+        let acked = first.stop();
+        check_final(&acked, &read_all(&site.nodes[0].mounted_dir(), 1)).assert_clean();
+        // Both nodes report the conflict copy, regardless of which one holds it.
+        let has_copy =
+            |status: &Value| status["kept"][0]["node"] == "b" && status["kept"][0]["whole"] == true;
         let kept = site
             .nodes
             .iter()
-            .map(|node| node.wait("showing what is kept", SOON, keeps))
+            .map(|node| {
+                node.wait_for_status("reporting the conflict copy", REACTION_TIMEOUT, has_copy)
+            })
             .last()
-            .expect("there are two");
-        let id = kept["kept"][0]["id"].as_str().expect("a name").to_owned();
-        let place = site.nodes[1].host.dir.join("lost");
-        site.nodes[0].operate([
+            .expect("there are two nodes");
+        let id = kept["kept"][0]["id"].as_str().expect("an ID").to_owned();
+        let export_dir = site.nodes[1].host.dir.join("lost");
+        site.nodes[0].run_cli([
             "kept",
             MODULE,
             "export",
             &id,
-            place.to_str().expect("a plain name"),
+            export_dir.to_str().expect("a UTF-8 path"),
         ]);
-        let mut seen = read_all(&place, 2);
+        let mut seen = read_all(&export_dir, 2);
         seen.retain(|(register, _)| {
             matches!(
                 register,
                 Register::Slot(1, _) | Register::Log(1) | Register::Name(1, _)
             )
         });
-        let verdict = check_final(&lost, &seen);
-        assert!(verdict.acknowledged > 0);
-        verdict.must_be_clean();
-        site.finish(&notes);
+        let report = check_final(&lost, &seen);
+        assert!(report.acknowledged > 0);
+        report.assert_clean();
+        site.finish(&acked);
     });
 }

@@ -1,18 +1,20 @@
-//! From two bare machines and a third to a module that fails over, with what a person types and nothing else: no file is copied by hand.
-//! The daemon of the first node runs from the beginning, and learns of each machine that joins.
+//! Builds a cluster with failover from three bare machines, using only documented commands and no
+//! manual file copies.
+//!
+//! The first node's daemon runs throughout and picks up each machine that joins.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::engine::{Start, wait_for};
+use tests::engine::{EngineBuilder, wait_for};
 use tests::lab::scenario;
 
 #[test]
 fn machines_join_by_invitation() {
-    scenario("c-joining", LIMIT, |lab| {
+    scenario("c-joining", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("data");
         let mut site =
             Site::for_template(lab, Setup::default(), vec![data.clone()], Box::new(|_| ()));
@@ -21,11 +23,11 @@ fn machines_join_by_invitation() {
             .iter()
             .for_each(|config| fs::remove_dir(config).expect("a machine without a configuration"));
         let address = format!("a={}", site.address(1));
-        site.nodes[0].operate(["init", "--name", "demo", "--node", &address]);
+        site.nodes[0].run_cli(["init", "--name", "demo", "--node", &address]);
         site.nodes[0].start_daemon();
-        crate::console::make_user(&site, 0);
+        crate::console::create_user(&site, 0);
 
-        // A wrong code first, as people do.
+        // Try a mistyped code first.
         let invitation = site.nodes[0].invite(&[]);
         let mut mistyped = invitation.command.clone();
         let digits = mistyped.pop().expect("the code is last");
@@ -37,23 +39,25 @@ fn machines_join_by_invitation() {
             }
             .into(),
         );
-        let (code, told) = site.nodes[1].try_operate(&mistyped);
+        let (code, output) = site.nodes[1].try_run_cli(&mistyped);
         assert!(
-            code == Some(3) && told.contains("the code is wrong") && !configs[1].exists(),
-            "{told}"
+            code == Some(3) && output.contains("the code is wrong") && !configs[1].exists(),
+            "{output}"
         );
         site.nodes[1].join(&invitation);
-        let said = invitation.end();
+        let invite_output = invitation.finish();
         assert!(
-            said.contains("wrong_code") && said.contains("\"name\":\"b\""),
-            "{said}"
+            invite_output.contains("wrong_code") && invite_output.contains("\"name\":\"b\""),
+            "{invite_output}"
         );
         site.nodes[1].start_daemon();
 
-        // The running daemon has begun anew with all of them: the same process, the same file.
+        // The running daemon has restarted in place with all nodes, and both nodes have the same
+        // files.
         for file in ["cluster.toml", "cluster.key"] {
-            let [one, other] = [0, 1]
-                .map(|which: usize| fs::read(configs[which].join(file)).expect("it is on both"));
+            let [one, other] = [0, 1].map(|which: usize| {
+                fs::read(configs[which].join(file)).expect("the file exists on both nodes")
+            });
             assert!(one == other, "{file} differs");
         }
         assert_eq!(
@@ -64,25 +68,27 @@ fn machines_join_by_invitation() {
                 & 0o777,
             0o600
         );
-        let both = wait_for(SOON, || {
-            let status = site.nodes[0].ask("status", &json!({})).ok()?;
-            let heard = status["nodes"]
+        let both = wait_for(REACTION_TIMEOUT, || {
+            let status = site.nodes[0].request("status", &json!({})).ok()?;
+            let reachable = status["nodes"]
                 .as_array()?
                 .iter()
                 .filter(|node| node["reachable"] == true)
                 .count();
-            (heard == 2).then_some(())
+            (reachable == 2).then_some(())
         });
         assert!(
             both.is_some(),
             "{:#}",
-            site.nodes[0].ask("status", &json!({})).unwrap_or_default()
+            site.nodes[0]
+                .request("status", &json!({}))
+                .unwrap_or_default()
         );
         crate::console::wait_user(&site, 1);
 
-        // The nodes' names are nobody's business any more.
+        // The node names need not be specified any more.
         let directory = format!("directory={}", data.display());
-        site.nodes[0].operate([
+        site.nodes[0].run_cli([
             "module",
             "create",
             MODULE,
@@ -93,73 +99,78 @@ fn machines_join_by_invitation() {
             "--set",
             "command=sleep 1000000",
         ]);
-        site.nodes[0].operate(["config", "push"]);
-        fs::write(site.nodes[0].bare().join("good"), "data").expect("write a file");
-        site.nodes[0].operate(["promote", MODULE, "--accept", "first"]);
+        site.nodes[0].run_cli(["config", "push"]);
+        fs::write(site.nodes[0].backing_dir().join("good"), "data").expect("write a file");
+        site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
         site.wait_roles(0);
         assert_eq!(
-            fs::read_to_string(site.nodes[1].bare().join("good")).expect("copied"),
+            fs::read_to_string(site.nodes[1].backing_dir().join("good")).expect("copied"),
             "data"
         );
-        // The witness, on the hub, and under a module that runs: its engines have to ask it from now on. The other node comes for the key.
+        // Add a witness on the hub while the module is running, so that its engines must start
+        // using it. The other node then rejoins to get the key.
         let invitation = site.nodes[0].invite(&["--witness"]);
-        let places = ["config", "state", "run"].map(|name| {
+        let dir_options = ["config", "state", "run"].map(|name| {
             (
                 format!("--{name}"),
                 site.hub.dir.join(name).display().to_string(),
             )
         });
-        let words: Vec<String> = invitation
+        let args: Vec<String> = invitation
             .command
             .iter()
             .cloned()
-            .chain(places.into_iter().flat_map(|(name, place)| [name, place]))
+            .chain(
+                dir_options
+                    .into_iter()
+                    .flat_map(|(name, path)| [name, path]),
+            )
             .collect();
-        let told = site
+        let output = site
             .hub
-            .run(std::iter::once(tests::lab::understudy().display().to_string()).chain(words));
+            .run(std::iter::once(tests::lab::understudy().display().to_string()).chain(args));
         assert!(
-            told.contains("understudy witness --listen 10.77."),
-            "{told}"
+            output.contains("understudy witness --listen 10.77."),
+            "{output}"
         );
-        invitation.end();
+        invitation.finish();
         let listen = format!("{}:7409", site.address(9));
-        let witness = Start::plain(&site.hub, "witness")
+        let witness = EngineBuilder::without_dir(&site.hub, "witness")
             .args(["--listen", &listen, "--keys"])
             .args([site.hub.dir.join("config/witness")])
             .spawn();
         witness.wait_ready();
 
         let invitation = site.nodes[0].invite(&[]);
-        site.nodes[1].operate(
+        site.nodes[1].run_cli(
             invitation
                 .command
                 .iter()
                 .map(String::as_str)
                 .chain(["--replace"]),
         );
-        invitation.end();
+        invitation.finish();
         assert!(site.nodes.iter().all(|node| {
-            node.ask("status", &json!({}))
+            node.request("status", &json!({}))
                 .is_ok_and(|status| status["quorum"]["kind"] == "witness")
         }));
         site.wait_roles(0);
-        site.nodes[0].wait("ready to fail over", SOON, |shown| {
-            shown["can_fail_over"]["now"] == true
+        site.nodes[0].wait_for_status("ready to fail over", REACTION_TIMEOUT, |module| {
+            module["can_fail_over"]["now"] == true
         });
-        site.plug(0, false);
-        site.nodes[1].wait_state("ALONE", SOON);
-        site.plug(0, true);
-        // Whoever had gone on without asking would be at odds with the other one.
+        site.set_links_up(0, false);
+        site.nodes[1].wait_state("ALONE", REACTION_TIMEOUT);
+        site.set_links_up(0, true);
+        // If the isolated node had continued without a grant, there would be a split brain now.
         site.wait_roles(1);
         assert!(
             !site.nodes[0]
-                .codes()
+                .reason_codes()
                 .iter()
                 .any(|code| code.starts_with("split")),
             "{:?}",
-            site.nodes[0].codes()
+            site.nodes[0].reason_codes()
         );
-        site.nodes[0].operate(["stop", MODULE]);
+        site.nodes[0].run_cli(["stop", MODULE]);
     });
 }

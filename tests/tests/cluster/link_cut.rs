@@ -1,11 +1,12 @@
-//! The link between the nodes is cut, and both reach the witness: the application stays where it is.
+//! The link between the nodes is cut while both can reach the witness. The application must not
+//! move.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
-fn the_application_stays(name: &'static str, cut: fn(&Site, bool)) {
-    scenario(name, LIMIT, move |lab| {
+fn assert_application_stays(name: &'static str, cut: fn(&Site, bool)) {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
@@ -14,29 +15,34 @@ fn the_application_stays(name: &'static str, cut: fn(&Site, bool)) {
             },
         );
         let (clients, watch) = (site.clients(name), site.watch());
-        clients.wait_by("a", 200, WORK);
-        let application = site.nodes[0].application();
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        let application = site.nodes[0].application_pid();
         cut(&site, true);
-        site.nodes[0].wait_phase("Alone", WORK);
-        clients.wait_by("a", 300, WORK);
-        // The other one knows that it may not.
-        site.nodes[1].wait_state("WAIT", WORK);
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+        // The secondary knows that it may not take over.
+        site.nodes[1].wait_state("WAIT", WORK_TIMEOUT);
         cut(&site, false);
         site.wait_roles(0);
-        clients.wait_by("a", 200, WORK);
-        assert_eq!(site.nodes[0].application(), application);
-        assert_eq!(clients.tally().by.len(), 1, "only the primary acknowledged");
-        site.judge(0, clients, Some(watch));
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        assert_eq!(site.nodes[0].application_pid(), application);
+        assert_eq!(
+            clients.stats().by_node.len(),
+            1,
+            "only the primary may acknowledge"
+        );
+        site.finish_and_check(0, clients, Some(watch));
     });
 }
 
 #[test]
-fn both_ways() {
-    the_application_stays("c-cut", |site, cut| site.cut_between(0, cut));
+fn symmetric_cut_leaves_the_application_in_place() {
+    assert_application_stays("c-cut", |site, cut| site.cut_between(0, cut));
 }
 
-/// The secondary hears nothing, and is heard: what it says is no reason to do anything, and neither may it.
+/// The secondary can send but not receive. Its messages must not trigger any action, and it must
+/// not take over.
 #[test]
-fn one_way() {
-    the_application_stays("c-deaf", |site, cut| site.deafen(1, 0, cut));
+fn one_way_cut_leaves_the_application_in_place() {
+    assert_application_stays("c-deaf", |site, cut| site.set_inbound_blocked(1, 0, cut));
 }

@@ -1,12 +1,16 @@
-//! Clusters: each file is one thing that goes wrong, or one thing that must work, with two nodes and their daemons on real
-//! hosts. `tests/README.md` says how to run one and read a failure.
+//! Cluster scenarios with two nodes and their daemons on separate test hosts. Each file covers one
+//! failure or one feature.
+//!
+//! `tests/README.md` explains how to run a scenario and diagnose a failure.
 
 mod ack_async;
 mod application_killed;
 mod both_power_cut;
 mod cache_loss;
 mod check_fails;
+mod common;
 mod conflict_copy;
+mod connection_flood;
 mod console;
 mod containers;
 mod daemon_killed;
@@ -22,6 +26,7 @@ mod first_start;
 mod flapping;
 mod folder_full;
 mod guests;
+mod health_summary;
 mod holder;
 mod host_gone;
 mod isolated;
@@ -31,31 +36,28 @@ mod many_modules;
 mod mapped_writes;
 mod nfs;
 mod node_replaced;
+mod notifications;
 mod one_network_cut;
 mod paused;
-mod put_back;
 mod refused_once;
 mod repair;
+mod repeated_swaps;
 mod samba;
 mod scripted_address;
 mod secondary_killed;
 mod several_directories;
 mod snapshot_after_reboot;
+mod snapshot_restore;
 mod stale_instance;
-mod stories;
-mod strangers;
 mod swap;
 mod swap_fails;
-mod swapped_often;
 mod tiebreaker;
-mod told;
 mod unmounted;
-mod witness_away;
-mod words;
+mod witness_down;
 
 use std::time::Duration;
 
-/// The deadline of a scenario without a reason of its own.
-const LIMIT: Duration = Duration::from_secs(150);
-/// How long clients may take for what they are waited for.
-const WORK: Duration = Duration::from_secs(40);
+/// The default time limit of a scenario.
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout for clients to make the expected progress.
+const WORK_TIMEOUT: Duration = Duration::from_secs(40);

@@ -1,17 +1,17 @@
-//! Many modules write, and the host of all of them is gone at once: all fail over, and none loses anything.
+//! The host of many active modules loses power. All of them must fail over without losing data.
 
-use crate::WORK;
+use crate::WORK_TIMEOUT;
 use std::time::Duration;
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 const MODULES: usize = 32;
-const PATIENCE: Duration = Duration::from_millis(400);
-/// Between orders: 32 clients without a pause are a test of two processors.
-const REST: Duration = Duration::from_millis(50);
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(400);
+/// The pause between client requests. Without it, 32 clients would saturate two CPUs.
+const CLIENT_PAUSE: Duration = Duration::from_millis(50);
 
 #[test]
-fn all_fail_over_together() {
+fn many_modules_fail_over_together() {
     scenario("c-many", Duration::from_secs(400), |lab| {
         let mut site = Site::prepare(
             lab,
@@ -21,22 +21,22 @@ fn all_fail_over_together() {
                 ..Setup::default()
             },
         );
-        site.many_first_start(WORK * 4);
+        site.first_start_all_modules(WORK_TIMEOUT * 4);
         let clients: Vec<_> = (0..MODULES)
-            .map(|number| site.clients_of(number, PATIENCE, REST))
+            .map(|number| site.start_module_clients(number, CLIENT_TIMEOUT, CLIENT_PAUSE))
             .collect();
         clients
             .iter()
-            .for_each(|clients| clients.wait_by("a", 20, WORK));
+            .for_each(|clients| clients.wait_for_acks_from("a", 20, WORK_TIMEOUT));
         site.power_off(0);
         clients
             .iter()
-            .for_each(|clients| clients.wait_by("b", 20, WORK * 2));
+            .for_each(|clients| clients.wait_for_acks_from("b", 20, WORK_TIMEOUT * 2));
         site.power_on(0);
-        site.wait_all_on(1);
+        site.wait_all_primary_on(1);
         for (number, clients) in clients.into_iter().enumerate() {
-            let notes = clients.stop();
-            site.must_hold_of(1, number, &notes);
+            let acked = clients.stop();
+            site.assert_module_has_acked_writes(1, number, &acked);
         }
     });
 }

@@ -1,10 +1,10 @@
 //! Unflushed stores to shared mappings in a module with two directories: `understudy sync` covers
 //! them with and without a daemon, and a swap keeps them.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use rustix::process::Signal;
-use tests::cluster::{MODULE, SOON, Setup, Site};
-use tests::engine::{PATIENCE, wait_for};
+use tests::cluster::{MODULE, REACTION_TIMEOUT, Setup, Site};
+use tests::engine::{DEFAULT_TIMEOUT, wait_for};
 use tests::hosts::kill;
 use tests::lab::scenario;
 use tests::mapping::{MappedWriter, RECORDS, count_records, wait_for_helpers};
@@ -15,7 +15,7 @@ fn start_writer(site: &Site, node: usize) -> MappedWriter {
 }
 
 fn records(site: &Site, node: usize, value: u8) -> usize {
-    count_records(&site.nodes[node].all_bare()[1], value)
+    count_records(&site.nodes[node].backing_dirs()[1], value)
 }
 
 fn suspend_periodic_writeback(site: &Site, node: usize) {
@@ -26,7 +26,7 @@ fn suspend_periodic_writeback(site: &Site, node: usize) {
 
 #[test]
 fn mapped_writes_survive_a_swap_and_a_host_loss() {
-    scenario("c-mapped", LIMIT, |lab| {
+    scenario("c-mapped", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             directories: 2,
             ack: "fsync",
@@ -35,20 +35,22 @@ fn mapped_writes_survive_a_swap_and_a_host_loss() {
         let mut site = Site::in_sync(lab, setup);
         let mut writer = start_writer(&site, 0);
 
-        site.nodes[0].end_daemon();
+        site.nodes[0].stop_daemon();
         writer.store(1);
-        wait_for(PATIENCE, || (records(&site, 1, 1) == RECORDS).then_some(()))
-            .expect("periodic writeback needs no daemon");
+        wait_for(DEFAULT_TIMEOUT, || {
+            (records(&site, 1, 1) == RECORDS).then_some(())
+        })
+        .expect("periodic writeback needs no daemon");
         suspend_periodic_writeback(&site, 0);
         writer.store(2);
-        site.nodes[0].operate(["sync", MODULE]);
+        site.nodes[0].run_cli(["sync", MODULE]);
         assert_eq!(records(&site, 1, 2), RECORDS);
         site.nodes[0].start_daemon();
         site.wait_roles(0);
 
         // The swap terminates the writer, because it uses the directory.
         writer.store(3);
-        site.nodes[0].order("swap", serde_json::json!({}));
+        site.nodes[0].module_request("swap", serde_json::json!({}));
         site.wait_roles(1);
         assert_eq!(records(&site, 1, 3), RECORDS);
         writer.exit();
@@ -57,10 +59,10 @@ fn mapped_writes_survive_a_swap_and_a_host_loss() {
         let mut writer = start_writer(&site, 1);
         suspend_periodic_writeback(&site, 1);
         writer.store(4);
-        site.nodes[0].operate(["sync", MODULE]);
+        site.nodes[0].run_cli(["sync", MODULE]);
         site.power_off(1);
-        site.nodes[0].wait_state("ALONE", SOON);
-        assert_eq!(count_records(&site.nodes[0].all_seen()[1], 4), RECORDS);
+        site.nodes[0].wait_state("ALONE", REACTION_TIMEOUT);
+        assert_eq!(count_records(&site.nodes[0].mounted_dirs()[1], 4), RECORDS);
         writer.exit();
     });
 }

@@ -1,6 +1,9 @@
-//! The kernel's NFS server, made from the ready module, beneath real daemons. A client of the kernel holds one file open and locked,
-//! and writes records with fsync through the death of the primary's host, its return, a swap and back, and a death in the middle
-//! of a request. No call fails, no record is missing, and another client never gets the lock. Pauses are printed, not judged.
+//! Tests the kernel NFS server, using the nfs template and real daemons.
+//!
+//! A kernel client keeps one file open and locked, and writes records with fsync. Meanwhile, the
+//! primary's host fails and returns, the roles are switched over and back, and a host fails in the
+//! middle of a request. No call may fail, no record may be missing, and another client must never
+//! get the lock. Pauses are printed but not checked.
 
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -11,7 +14,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tests::cluster::{Node, SOON, Setup, Site};
+use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::hosts::{Host, nic};
 use tests::lab::Lab;
 use tests::machines::scenario_in_guest;
@@ -19,12 +22,13 @@ use tests::machines::scenario_in_guest;
 const LIMIT: Duration = Duration::from_secs(900);
 const SHARE: &str = "/srv/share";
 const STATE: &str = "/var/lib/nfs/nfsdcld";
-/// Between two records: a guest that never idles needs many seconds for each of its own.
+/// The pause between records. An emulated guest that never idles makes all its other work very
+/// slow.
 const PACE: Duration = Duration::from_millis(50);
-/// Records after each event.
-const SOME: usize = 10;
+/// The number of records written after each event.
+const RECORDS_PER_STEP: usize = 10;
 
-/// The way to the share is another file system on each node, as on real ones.
+/// Puts the share's parent path on a different file system on each node, as on real servers.
 const BOOT: &str = r#"set -e
 for place in /run /srv; do mount -t tmpfs -o mode=755 tmpfs $place; done
 mkdir -p /srv/share "$1/nfs/nfsdcld"
@@ -32,29 +36,33 @@ mount --bind "$1/nfs" /var/lib/nfs
 touch /var/lib/nfs/etab
 "#;
 
-/// Looks seldom: every look is emulated.
-fn until(what: &str, holds: impl Fn() -> bool) {
-    let end = Instant::now() + SOON;
-    while !holds() {
-        assert!(Instant::now() < end, "not within {SOON:?}: {what}");
+/// Polls `condition` infrequently, because every check runs under emulation.
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let end = Instant::now() + REACTION_TIMEOUT;
+    while !condition() {
+        assert!(
+            Instant::now() < end,
+            "timed out after {REACTION_TIMEOUT:?} waiting until {description}"
+        );
         std::thread::sleep(4 * PACE);
     }
 }
 
-fn wait_roles(site: &Site, leader: usize) {
-    until("both are in sync", || {
-        site.nodes[leader].shown()["phase"] == "Prim"
+fn wait_roles(site: &Site, primary: usize) {
+    wait_until("both are in sync", || {
+        site.nodes[primary].module_status()["phase"] == "Prim"
     });
-    site.wait_roles(leader);
+    site.wait_roles(primary);
 }
 
 fn record(number: usize) -> Vec<u8> {
     format!("{number:15}\n").repeat(256).into_bytes()
 }
 
-/// Joins the network as host `number` and mounts the share with the defaults; the file.
+/// Connects a host to the network as number `number`, mounts the share with default options, and
+/// returns the path of the record file.
 fn mount(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
-    let [port, own] = lab.cable(&site.hub, host);
+    let [port, client_port] = lab.create_veth_pair(&site.hub, host);
     site.hub
         .run(["ip", "link", "set", &nic(port), "master", "br0", "up"]);
     host.run([
@@ -63,9 +71,9 @@ fn mount(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
         "add",
         &format!("{}/24", site.address(*number)),
         "dev",
-        &nic(own),
+        &nic(client_port),
     ]);
-    host.run(["ip", "link", "set", &nic(own), "up"]);
+    host.run(["ip", "link", "set", &nic(client_port), "up"]);
     host.run([
         "mount",
         "-t",
@@ -76,7 +84,7 @@ fn mount(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
     host.view(Path::new("/mnt/records"))
 }
 
-fn locked(path: &Path) -> Result<File, Errno> {
+fn try_lock(path: &Path) -> Result<File, Errno> {
     let file = File::options()
         .write(true)
         .create(true)
@@ -87,114 +95,118 @@ fn locked(path: &Path) -> Result<File, Errno> {
 }
 
 struct Writer {
-    /// How long each record took.
-    took: Receiver<Duration>,
-    go_on: Sender<()>,
+    /// The duration of each write.
+    durations: Receiver<Duration>,
+    stop_tx: Sender<()>,
     thread: JoinHandle<usize>,
 }
 
 impl Writer {
     fn start(path: &Path) -> Writer {
-        let mut file = locked(path).expect("nobody has the lock yet");
-        let ((tell, took), (go_on, ended)) = (channel(), channel());
+        let mut file = try_lock(path).expect("the lock is free");
+        let ((duration_tx, durations), (stop_tx, stop_rx)) = (channel(), channel());
         let thread = std::thread::spawn(move || {
             let mut count = 0;
-            while ended.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout) {
-                let begun = Instant::now();
+            while stop_rx.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout) {
+                let started = Instant::now();
                 file.write_all(&record(count))
                     .and_then(|()| file.sync_all())
-                    .unwrap_or_else(|why| panic!("record {count}: {why}"));
+                    .unwrap_or_else(|err| panic!("record {count}: {err}"));
                 count += 1;
-                let _ = tell.send(begun.elapsed());
+                let _ = duration_tx.send(started.elapsed());
             }
             count
         });
         Writer {
-            took,
-            go_on,
+            durations,
+            stop_tx,
             thread,
         }
     }
 
-    /// The other client asks at once, so that it races with the writer's reclaim, and again afterwards.
-    fn goes_on_after(&self, event: &str, rival: &Path) {
-        let begun = Instant::now();
+    /// Asserts that the writer continues after `event` and keeps its lock. The rival tries to lock
+    /// immediately, racing with the writer's reclaim, and again afterwards.
+    fn assert_continues_after(&self, event: &str, rival: &Path) {
+        let started = Instant::now();
         assert_eq!(
-            locked(rival).err(),
+            try_lock(rival).err(),
             Some(Errno::AGAIN),
             "the lock during {event}"
         );
-        let opened = begun.elapsed();
-        let mut took: Vec<_> = self.took.try_iter().collect();
-        took.extend((0..SOME).map(|_| {
-            self.took
-                .recv_timeout(2 * SOON)
-                .expect("the writer goes on")
+        let opened = started.elapsed();
+        let mut durations: Vec<_> = self.durations.try_iter().collect();
+        durations.extend((0..RECORDS_PER_STEP).map(|_| {
+            self.durations
+                .recv_timeout(2 * REACTION_TIMEOUT)
+                .expect("the writer makes progress")
         }));
         assert_eq!(
-            locked(rival).err(),
+            try_lock(rival).err(),
             Some(Errno::AGAIN),
             "the lock after {event}"
         );
         eprintln!(
             "{event}: longest pause {:.2?}; another client's open took {opened:.2?}",
-            took.iter().max().expect("there are some")
+            durations.iter().max().expect("there are samples")
         );
     }
 
-    /// The number of acknowledged records.
-    fn end(self) -> usize {
-        drop(self.go_on);
+    /// Stops the writer and returns the number of acknowledged records.
+    fn stop(self) -> usize {
+        drop(self.stop_tx);
         self.thread.join().expect("no call of the writer fails")
     }
 }
 
-/// The node dies with a request that TCP has acknowledged: the client has nothing to send again, and is silent.
-fn die_within_a_request(node: &mut Node, client: &Host, writer: &Writer) {
+/// Powers off the node after TCP has acknowledged a request. The client then has nothing to
+/// retransmit and stays silent.
+fn fail_during_request(node: &mut Node, client: &Host, writer: &Writer) {
     let connection = client.run(["ss", "-Htn", "state", "established", "dport", "2049"]);
-    let own = connection
+    let client_address = connection
         .split_whitespace()
         .nth(2)
         .expect("the client is connected");
-    let noted = node.host.view(&Path::new(STATE).join("connections"));
-    until("the connection is noted", || {
-        fs::read_to_string(&noted).is_ok_and(|all| all.contains(own))
+    let connections_file = node.host.view(&Path::new(STATE).join("connections"));
+    wait_until("the connection is recorded", || {
+        fs::read_to_string(&connections_file).is_ok_and(|all| all.contains(client_address))
     });
-    // No program can be started while the writer waits: it would close its copy of the file, and wait as well.
-    let mut plug = Command::new("nsenter");
-    plug.args([
+    // Start this process now. One started while the writer is blocked would close its inherited
+    // descriptor and block too.
+    let mut link_cutter = Command::new("nsenter");
+    link_cutter.args([
         "-n",
         "-t",
-        &node.host.first_process().to_string(),
+        &node.host.init_pid().to_string(),
         "sh",
         "-c",
         "echo; read _; ip link set eth0 down",
     ]);
-    let mut plug = plug
+    let mut link_cutter = link_cutter
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .expect("run nsenter");
-    plug.stdout
+    link_cutter
+        .stdout
         .as_mut()
         .expect("it is piped")
         .read_exact(&mut [0])
         .expect("it has started");
     node.freeze();
-    until("the writer stands still", || {
-        writer.took.try_iter().count() == 0 && writer.took.recv_timeout(3 * PACE).is_err()
+    wait_until("the writer is blocked", || {
+        writer.durations.try_iter().count() == 0 && writer.durations.recv_timeout(3 * PACE).is_err()
     });
     // Port 2049, established, nothing unacknowledged.
-    let sockets = format!("/proc/{}/net/tcp", client.first_process());
-    until("its request has arrived", || {
+    let sockets = format!("/proc/{}/net/tcp", client.init_pid());
+    wait_until("its request has arrived", || {
         fs::read_to_string(&sockets).is_ok_and(|all| all.contains(":0801 01 00000000:"))
     });
-    assert!(plug.wait().expect("pull the plug").success());
+    assert!(link_cutter.wait().expect("take the link down").success());
     node.power_off();
 }
 
 #[test]
-fn a_client_writes_on_and_keeps_its_lock() {
+fn client_keeps_writing_and_keeps_its_lock() {
     scenario_in_guest("c-nfs", LIMIT, |lab| {
         let boot =
             |host: &Host| drop(host.run(["sh", "-c", BOOT, "-", &host.dir.display().to_string()]));
@@ -209,42 +221,42 @@ fn a_client_writes_on_and_keeps_its_lock() {
             format!("clients={}/24", site.address(0)),
             format!("address={}/24", site.virtual_address()),
         );
-        site.make("nfs", &[format!("directory={SHARE}"), clients, address]);
+        site.create_from_template("nfs", &[format!("directory={SHARE}"), clients, address]);
         let hosts = [("writer", 21), ("rival", 22), ("idler", 23)]
             .map(|(name, number)| (lab.host(name), number));
-        let [own, rival] = [0, 1].map(|which| mount(lab, &site, &hosts[which]));
-        let writer = Writer::start(&own);
-        writer.goes_on_after("the start", &rival);
+        let [writer_file, rival] = [0, 1].map(|which| mount(lab, &site, &hosts[which]));
+        let writer = Writer::start(&writer_file);
+        writer.assert_continues_after("the start", &rival);
 
         site.power_off(0);
-        writer.goes_on_after("the host's death", &rival);
+        writer.assert_continues_after("the host failure", &rival);
         site.power_on(0);
         wait_roles(&site, 1);
-        writer.goes_on_after("its return", &rival);
-        for (event, to) in [("a swap", 0), ("the swap back", 1)] {
-            site.nodes[1 - to].order_here("swap");
+        writer.assert_continues_after("its return", &rival);
+        for (event, to) in [("a switchover", 0), ("the switchover back", 1)] {
+            site.nodes[1 - to].local_module_request("swap");
             wait_roles(&site, to);
-            writer.goes_on_after(event, &rival);
+            writer.assert_continues_after(event, &rival);
         }
-        // The grace period has to wait for a client that does nothing, and the writer does not.
-        let idle = locked(&mount(lab, &site, &hosts[2]).with_file_name("idle"))
-            .expect("nobody has that lock");
-        die_within_a_request(&mut site.nodes[1], &hosts[0].0, &writer);
-        writer.goes_on_after("a death within a request", &rival);
+        // The grace period must wait for an idle client, but the writer must not be delayed by it.
+        let idle = try_lock(&mount(lab, &site, &hosts[2]).with_file_name("idle"))
+            .expect("that lock is free");
+        fail_during_request(&mut site.nodes[1], &hosts[0].0, &writer);
+        writer.assert_continues_after("a host failure during a request", &rival);
         assert_eq!(
-            locked(&rival.with_file_name("idle")).err(),
+            try_lock(&rival.with_file_name("idle")).err(),
             Some(Errno::AGAIN),
-            "the lock of a client that did nothing"
+            "the lock of an idle client"
         );
         drop(idle);
 
-        let count = writer.end();
+        let count = writer.stop();
         let written: Vec<u8> = (0..count).flat_map(record).collect();
-        locked(&rival).expect("the lock is free when the writer has gone");
-        for path in [rival, site.nodes[0].bare().join("records")] {
+        try_lock(&rival).expect("the lock is free after the writer has exited");
+        for path in [rival, site.nodes[0].backing_dir().join("records")] {
             assert!(
                 fs::read(&path).expect("read the records") == written,
-                "{} is not the {count} records",
+                "{} does not contain the {count} records",
                 path.display()
             );
         }

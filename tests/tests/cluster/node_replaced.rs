@@ -1,38 +1,45 @@
-//! A server dies for good. Another one takes its name, with an empty disk, and gets a first copy while the application goes on.
-//! Then the former disk comes back with its former configuration: it is refused, serves nothing, and is left as it is.
+//! A server fails permanently. A new one with an empty disk takes its name and gets an initial sync
+//! while the application keeps running.
+//!
+//! The old disk then returns with its old configuration. It must be refused, serve nothing, and
+//! stay unmodified.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
-use tests::cluster::site::SOON;
-use tests::cluster::{MODULE, Setup, Site, Watch, holder};
+use tests::cluster::site::REACTION_TIMEOUT;
+use tests::cluster::{MODULE, Setup, Site, VipMonitor, vip_monitor};
 use tests::engine::wait_for;
 use tests::files::copy_tree;
 use tests::lab::scenario;
 use tests::tree::{Ignore, differences};
 
-/// The server that is in now starts, with what its disk holds, under the configuration of the other node.
-fn joins(site: &mut Site, watch: &Watch) {
+/// Boots node `a` with its current disk and the other node's configuration, and waits until it is
+/// the secondary.
+fn rejoin(site: &mut Site, watch: &VipMonitor) {
     site.boot(0);
     site.copy_configuration(0);
-    watch.back(0, site.nodes[0].host.first_process());
+    watch.include(0, site.nodes[0].host.init_pid());
     site.nodes[0].start_daemon();
-    site.nodes[0].order_here("start");
+    site.nodes[0].local_module_request("start");
     site.wait_roles(1);
-    // Both run the same file, the one that was told of the new server without a restart.
+    // Both nodes run the same configuration, including the one that learned of the new server
+    // without a restart.
     let same = || {
         site.nodes.iter().all(|node| {
-            node.ask("status", &json!({}))
-                .is_ok_and(|status| one_digest(&status))
+            node.request("status", &json!({}))
+                .is_ok_and(|status| has_same_config(&status))
         })
     };
     assert!(
-        wait_for(SOON, || same().then_some(())).is_some(),
+        wait_for(REACTION_TIMEOUT, || same().then_some(())).is_some(),
         "{:#}",
-        site.nodes[1].ask("status", &json!({})).unwrap_or_default()
+        site.nodes[1]
+            .request("status", &json!({}))
+            .unwrap_or_default()
     );
 }
 
-fn one_digest(status: &Value) -> bool {
+fn has_same_config(status: &Value) -> bool {
     status["nodes"].as_array().is_some_and(|nodes| {
         nodes
             .iter()
@@ -40,168 +47,179 @@ fn one_digest(status: &Value) -> bool {
     })
 }
 
-fn dies(site: &mut Site, watch: &Watch, label: &str) {
-    watch.excuse(0);
+fn fail_and_remove_disk(site: &mut Site, watch: &VipMonitor, label: &str) {
+    watch.exclude(0);
     site.power_off(0);
-    site.take_disk(0, label);
-    site.nodes[1].wait_phase("Alone", SOON);
+    site.remove_disk(0, label);
+    site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
 }
 
-fn is_refused(shown: &Value) -> bool {
-    shown["reason_code"] == "replaced"
-        && shown["state"] == "WAIT"
-        && shown["reason"]
+fn is_refused(status: &Value) -> bool {
+    status["reason_code"] == "replaced"
+        && status["state"] == "WAIT"
+        && status["reason"]
             .as_str()
-            .is_some_and(|why| why.contains("as node a on 20"))
+            .is_some_and(|reason| reason.contains("as node a on 20"))
 }
 
-fn serves_nothing(site: &Site) {
+fn assert_no_engine(site: &Site) {
     let node = &site.nodes[0];
-    assert_eq!(node.engine(), None, "{:#}", node.shown());
-    leads_nothing(site);
+    assert_eq!(node.engine_pid(), None, "{:#}", node.module_status());
+    assert_not_primary(site);
 }
 
-/// It may ask now and then whether it is taken as secondary.
-fn leads_nothing(site: &Site) {
+/// Asserts that node `a` is not primary. It may still periodically try to join as secondary.
+fn assert_not_primary(site: &Site) {
     let node = &site.nodes[0];
-    let shown = node.shown();
+    let status = node.module_status();
     assert!(
-        node.application().is_none() && shown["state"] != "ALONE" && shown["state"] != "PRIM",
-        "{shown:#}"
+        node.application_pid().is_none() && status["state"] != "ALONE" && status["state"] != "PRIM",
+        "{status:#}"
     );
-    assert!(!holder::has(
-        node.host.first_process(),
+    assert!(!vip_monitor::has_address(
+        node.host.init_pid(),
         site.virtual_address()
     ));
 }
 
-fn a_server_is_replaced(name: &'static str, setup: Setup) {
+fn run_server_replacement(name: &'static str, setup: Setup) {
     let witness = setup.witness;
-    scenario(name, LIMIT * 2, move |lab| {
+    scenario(name, SCENARIO_TIMEOUT * 2, move |lab| {
         let mut site = Site::in_sync(lab, setup);
         let (clients, watch) = (site.clients(name), site.watch());
-        clients.wait_by("a", 300, WORK);
-        let why = site.nodes[1]
-            .ask("node-replace", &json!({ "node": "a" }))
-            .expect_err("its server is there");
-        assert!(why.contains("its daemon answers"), "{why}");
-        crate::console::make_user(&site, 1);
-        dies(&mut site, &watch, "former");
-        clients.wait_by("b", 300, WORK);
-        let application = site.nodes[1].application();
-        let told = site.nodes[1].operate(["node", "replace", "a"]);
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+        let reason = site.nodes[1]
+            .request("node-replace", &json!({ "node": "a" }))
+            .expect_err("the server is still running");
         assert!(
-            told.contains("a is replaced") && told.contains(&format!("mirrors {MODULE}")),
-            "{told}"
+            reason.contains("its daemon is still responding"),
+            "{reason}"
+        );
+        crate::console::create_user(&site, 1);
+        fail_and_remove_disk(&mut site, &watch, "former");
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
+        let application = site.nodes[1].application_pid();
+        let output = site.nodes[1].run_cli(["node", "replace", "a"]);
+        assert!(
+            output.contains("a is replaced") && output.contains(&format!("mirrors {MODULE}")),
+            "{output}"
         );
 
         assert!(!site.nodes[0].host.dir.join("config/users.toml").exists());
-        joins(&mut site, &watch);
+        rejoin(&mut site, &watch);
         crate::console::wait_user(&site, 0);
-        clients.wait_by("b", 200, WORK);
-        assert!(site.nodes[0].codes().contains(&"in_sync".to_owned()));
-        dies(&mut site, &watch, "next");
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
+        assert!(site.nodes[0].reason_codes().contains(&"in_sync".to_owned()));
+        fail_and_remove_disk(&mut site, &watch, "next");
 
-        // It led when it died, and thinks that it never stopped.
-        site.put_disk(0, "former");
+        // This disk was primary when it failed, and its state says that it never stopped.
+        site.insert_disk(0, "former");
         let before = lab.dir.join("before");
-        copy_tree(&site.nodes[0].bare(), &before);
+        copy_tree(&site.nodes[0].backing_dir(), &before);
         site.boot(0);
         site.nodes[0].boots = 1;
-        watch.back(0, site.nodes[0].host.first_process());
+        watch.include(0, site.nodes[0].host.init_pid());
         if witness {
-            // Nobody tells it but the witness, which knows what went on without it.
+            // Only the witness, which knows the newer generation, can refuse it.
             site.cut_between(0, true);
             site.nodes[0].start_daemon();
-            site.nodes[0].wait("refused by the witness", SOON, |shown| {
-                shown["data"] == "outdated" && shown["state"] == "WAIT"
+            site.nodes[0].wait_for_status("refused by the witness", REACTION_TIMEOUT, |status| {
+                status["data"] == "outdated" && status["state"] == "WAIT"
             });
-            serves_nothing(&site);
+            assert_no_engine(&site);
             site.cut_between(0, false);
         } else {
             site.nodes[0].start_daemon();
         }
-        site.nodes[0].wait("told that it was replaced", SOON, is_refused);
-        serves_nothing(&site);
-        site.nodes[1].wait("seen there", SOON, |_| {
+        site.nodes[0].wait_for_status("aware that it was replaced", REACTION_TIMEOUT, is_refused);
+        assert_no_engine(&site);
+        site.nodes[1].wait_for_status("aware of the old server", REACTION_TIMEOUT, |_| {
             site.nodes[1]
-                .codes()
+                .reason_codes()
                 .contains(&"replaced_returned".to_owned())
         });
-        assert!(site.nodes[0].codes().contains(&"replaced".to_owned()));
-        let why = site.nodes[0]
-            .ask(
+        assert!(
+            site.nodes[0]
+                .reason_codes()
+                .contains(&"replaced".to_owned())
+        );
+        let reason = site.nodes[0]
+            .request(
                 "promote",
                 &json!({ "module": MODULE, "node": "a", "accept": "outdated" }),
             )
             .expect_err("replaced");
         assert!(
-            why.contains("no promotion: this server was replaced"),
-            "{why}"
+            reason.contains("promotion refused: this server was replaced"),
+            "{reason}"
         );
-        // Also where nobody can tell it again.
-        site.plug(0, false);
+        // The notice persists even if no other node can repeat it.
+        site.set_links_up(0, false);
         site.nodes[0].kill_daemon();
         site.nodes[0].start_daemon();
-        site.nodes[0].wait("still knowing it", SOON, is_refused);
-        serves_nothing(&site);
-        clients.wait_by("b", 200, WORK);
-        let found = differences(&before, &site.nodes[0].bare(), &Ignore::default());
+        site.nodes[0].wait_for_status(
+            "still aware that it was replaced",
+            REACTION_TIMEOUT,
+            is_refused,
+        );
+        assert_no_engine(&site);
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
+        let found = differences(&before, &site.nodes[0].backing_dir(), &Ignore::default());
         assert!(
             found.is_empty(),
-            "the former disk was changed:\n{}",
+            "the old disk was modified:\n{}",
             found.join("\n")
         );
-        watch.excuse(0);
+        watch.exclude(0);
         site.power_off(0);
-        site.take_disk(0, "former");
+        site.remove_disk(0, "former");
 
-        // Under the new configuration the former disk is no copy either.
-        site.put_disk(0, "former");
+        // The old disk is also refused under the new configuration.
+        site.insert_disk(0, "former");
         site.boot(0);
         site.copy_configuration(0);
-        watch.back(0, site.nodes[0].host.first_process());
+        watch.include(0, site.nodes[0].host.init_pid());
         site.nodes[0].start_daemon();
         let refused = |_: &Value| {
             site.nodes[0]
-                .order("log", json!({ "count": 1000 }))
+                .module_request("log", json!({ "count": 1000 }))
                 .to_string()
                 .contains("this disk was replaced")
         };
-        site.nodes[0].wait("refused by its disk", SOON, refused);
-        leads_nothing(&site);
-        let found = differences(&before, &site.nodes[0].bare(), &Ignore::default());
+        site.nodes[0].wait_for_status("refused because of its disk", REACTION_TIMEOUT, refused);
+        assert_not_primary(&site);
+        let found = differences(&before, &site.nodes[0].backing_dir(), &Ignore::default());
         assert!(
             found.is_empty(),
-            "the former disk was changed:\n{}",
+            "the old disk was modified:\n{}",
             found.join("\n")
         );
-        watch.excuse(0);
+        watch.exclude(0);
         site.power_off(0);
-        site.take_disk(0, "former");
+        site.remove_disk(0, "former");
 
-        // What changed is enough for the one that has its place.
-        site.put_disk(0, "next");
-        joins(&mut site, &watch);
-        clients.wait_by("b", 200, WORK);
+        // The replacement disk needs only an incremental resync.
+        site.insert_disk(0, "next");
+        rejoin(&mut site, &watch);
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         assert_eq!(
-            site.nodes[1].application(),
+            site.nodes[1].application_pid(),
             application,
             "the application was stopped"
         );
-        assert_eq!(clients.tally().by.len(), 2);
-        site.judge(1, clients, Some(watch));
+        assert_eq!(clients.stats().by_node.len(), 2);
+        site.finish_and_check(1, clients, Some(watch));
     });
 }
 
 #[test]
-fn without_a_quorum() {
-    a_server_is_replaced("c-replaced", Setup::default());
+fn server_is_replaced_without_a_quorum() {
+    run_server_replacement("c-replaced", Setup::default());
 }
 
 #[test]
-fn with_a_witness() {
-    a_server_is_replaced(
+fn server_is_replaced_with_a_witness() {
+    run_server_replacement(
         "c-replaced-witness",
         Setup {
             witness: true,

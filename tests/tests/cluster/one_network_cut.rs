@@ -1,13 +1,13 @@
-//! One of two networks between the nodes is cut: the application stays where it is, and replication comes back over the
-//! other network.
+//! One of the two networks between the nodes is cut. The application must not move, and replication
+//! must resume over the other network.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 #[test]
-fn nothing_moves() {
-    scenario("c-networks", LIMIT, |lab| {
+fn loss_of_one_network_causes_no_failover() {
+    scenario("c-networks", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
@@ -16,21 +16,27 @@ fn nothing_moves() {
             },
         );
         let (clients, watch) = (site.clients("c-networks"), site.watch());
-        clients.wait_by("a", 200, WORK);
-        let before = [site.nodes[0].application(), site.nodes[0].engine()];
-        for place in [0, 1] {
-            site.cut_between(place, true);
-            clients.wait_by("a", 300, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        let before = [site.nodes[0].application_pid(), site.nodes[0].engine_pid()];
+        for network in [0, 1] {
+            site.cut_between(network, true);
+            clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
             site.wait_roles(0);
-            clients.wait_by("a", 100, WORK);
-            site.cut_between(place, false);
-            site.nodes[0].wait("hearing over both networks", WORK, |_| site.networks_up(0));
+            clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+            site.cut_between(network, false);
+            site.nodes[0].wait_for_status("connected over both networks", WORK_TIMEOUT, |_| {
+                site.networks_up(0)
+            });
         }
         assert_eq!(
             before,
-            [site.nodes[0].application(), site.nodes[0].engine()]
+            [site.nodes[0].application_pid(), site.nodes[0].engine_pid()]
         );
-        assert_eq!(clients.tally().by.len(), 1, "only the primary acknowledged");
-        site.judge(0, clients, Some(watch));
+        assert_eq!(
+            clients.stats().by_node.len(),
+            1,
+            "only the primary may acknowledge"
+        );
+        site.finish_and_check(0, clients, Some(watch));
     });
 }

@@ -1,7 +1,7 @@
-//! Everything on the primary's host stands still for long, and wakes after the other node took over: nothing more is
-//! acknowledged there, and its address goes away.
+//! The primary's whole host is paused and resumes after the other node has taken over. It must
+//! acknowledge nothing more and must release the virtual IP.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
@@ -9,16 +9,16 @@ use serde_json::Value;
 use std::fs;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tests::cluster::client::once;
-use tests::cluster::site::THREADS;
-use tests::cluster::till::Order;
-use tests::cluster::{Node, holder};
+use tests::cluster::client::send_once;
+use tests::cluster::ledger_server::UpdateRequest;
+use tests::cluster::site::CLIENT_THREADS;
+use tests::cluster::{Node, vip_monitor};
 use tests::engine::wait_for;
 use tests::ledger::Register;
 
 #[test]
-fn a_primary_that_wakes_late_acknowledges_nothing() {
-    wakes_late(
+fn resumed_primary_acknowledges_nothing() {
+    run_paused_primary(
         "c-paused",
         Setup {
             witness: true,
@@ -29,24 +29,25 @@ fn a_primary_that_wakes_late_acknowledges_nothing() {
     );
 }
 
-/// The etcd that let the other node take over is put back to when both were in sync, and the one that wakes hears nobody else.
+/// The etcd that granted the failover is restored to a snapshot from when both nodes were in sync,
+/// and the resumed node can reach nothing else.
 #[test]
-fn nor_by_the_word_of_an_old_snapshot() {
+fn resumed_primary_ignores_a_restored_etcd() {
     let snapshot = Arc::new(OnceLock::new());
     let saved = snapshot.clone();
     let save = move |site: &mut Site| {
-        let etcd = site.etcd.as_ref().expect("it is the quorum");
-        let memory = etcd.control(
+        let etcd = site.etcd.as_ref().expect("etcd is the quorum");
+        let memory = etcd.etcdctl(
             &site.hub,
             &["get", "--print-value-only", "understudy/lab/memory"],
         );
         let memory: Value = serde_json::from_str(&memory).expect("it is JSON");
-        let _ = saved.set(etcd.save(&site.hub));
-        // Each start of a daemon is noted, as every half minute is.
-        site.nodes[0].end_daemon();
+        let _ = saved.set(etcd.save_snapshot(&site.hub));
+        // A daemon records the etcd counter at startup, and otherwise every 30 seconds.
+        site.nodes[0].stop_daemon();
         site.nodes[0].start_daemon();
         let count = site.nodes[0].host.dir.join("state/etcd-count");
-        let noted = || {
+        let recorded = || {
             fs::read_to_string(&count)
                 .ok()?
                 .trim()
@@ -54,15 +55,18 @@ fn nor_by_the_word_of_an_old_snapshot() {
                 .ok()
                 .filter(|count| Some(*count) > memory["count"].as_u64())
         };
-        assert!(wait_for(WORK, noted).is_some(), "nothing is noted");
+        assert!(
+            wait_for(WORK_TIMEOUT, recorded).is_some(),
+            "the counter was not recorded"
+        );
         site.wait_roles(0);
     };
-    let put_back = move |site: &mut Site| {
+    let restore = move |site: &mut Site| {
         site.cut_between(0, true);
-        let etcd = site.etcd.as_mut().expect("it is the quorum");
-        etcd.put_back(&site.hub, snapshot.get().expect("it was saved"));
+        let etcd = site.etcd.as_mut().expect("etcd is the quorum");
+        etcd.restore_snapshot(&site.hub, snapshot.get().expect("the snapshot was saved"));
     };
-    wakes_late(
+    run_paused_primary(
         "c-paused-etcd",
         Setup {
             witness: true,
@@ -70,63 +74,72 @@ fn nor_by_the_word_of_an_old_snapshot() {
             ..Setup::default()
         },
         save,
-        put_back,
+        restore,
     );
 }
 
-fn wakes_late(
+fn run_paused_primary(
     name: &'static str,
     setup: Setup,
     before: impl FnOnce(&mut Site) + Send + 'static,
     meanwhile: impl FnOnce(&mut Site) + Send + 'static,
 ) {
-    scenario(name, LIMIT, move |lab| {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut site = Site::in_sync(lab, setup);
         before(&mut site);
         let (clients, watch) = (site.clients(name), site.watch());
-        clients.wait_by("a", 200, WORK);
-        watch.excuse(0);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        watch.exclude(0);
         site.nodes[0].freeze();
-        clients.wait_by("b", 200, WORK);
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         meanwhile(&mut site);
-        // A client of its own that was late as well: it must not hear a yes from the one that wakes.
-        let order = Order {
+        // A client that still contacts the paused node directly must not get an acknowledgement
+        // when it resumes.
+        let request = UpdateRequest {
             number: 1,
-            register: Register::Log(THREADS),
+            register: Register::Log(CLIENT_THREADS),
             version: 1,
-            removes: false,
+            is_removal: false,
             sync: false,
         };
-        let (hub, own) = (site.hub.first_process(), site.own_socket(0));
+        let (hub, old_primary) = (site.hub.init_pid(), site.node_socket(0));
         let late = std::thread::spawn(move || {
             (0..60)
                 .filter_map(|_| {
-                    let answer = once(hub, own, order);
+                    let response = send_once(hub, old_primary, request);
                     std::thread::sleep(Duration::from_millis(20));
-                    answer.ok()
+                    response.ok()
                 })
                 .next()
         });
         site.nodes[0].thaw();
         assert_eq!(
-            late.join().expect("asking does not panic"),
+            late.join().expect("the request thread does not panic"),
             None,
             "acknowledged after the other node took over"
         );
         site.cut_between(0, false);
-        let gone = || {
-            (!holder::has(site.nodes[0].host.first_process(), site.virtual_address())).then_some(())
+        let is_released = || {
+            (!vip_monitor::has_address(site.nodes[0].host.init_pid(), site.virtual_address()))
+                .then_some(())
         };
-        assert!(wait_for(WORK, gone).is_some(), "the address is still there");
-        watch.back(0, site.nodes[0].host.first_process());
+        assert!(
+            wait_for(WORK_TIMEOUT, is_released).is_some(),
+            "the address was not released"
+        );
+        watch.include(0, site.nodes[0].host.init_pid());
         site.wait_roles(1);
-        clients.wait_by("b", 200, WORK);
-        let notes = clients.stop();
-        watch.stop().must_be_one();
-        site.must_hold(1, &notes);
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
+        let acked = clients.stop();
+        watch.stop().assert_no_overlap();
+        site.assert_acked_writes_present(1, &acked);
         site.nodes.iter().for_each(|node: &Node| {
-            assert!(node.daemon().is_some(), "{}: its daemon is gone", node.name)
+            assert!(
+                node.daemon_pid().is_some(),
+                "{}: the daemon is not running",
+                node.name
+            )
         });
-        site.finish(&notes);
+        site.finish(&acked);
     });
 }

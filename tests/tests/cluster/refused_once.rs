@@ -1,15 +1,17 @@
-//! A node was refused once, leads again since, and is the only one left: its engine is killed. It has the newest data there is, and
-//! must serve again by itself. An earlier engine's last words were taken for this one's: the node recorded its own data as
-//! outdated, and both waited for each other.
+//! Regression test: a node was refused once, later became primary again, and is now the only one
+//! left. Its engine is killed. It has the newest data and must resume serving on its own.
+//!
+//! Previously, the exit cause of an earlier engine was attributed to the new one. The node marked
+//! its own data as outdated, and both nodes waited for each other.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 #[test]
-fn what_an_earlier_engine_said_is_over() {
-    scenario("c-refused-once", LIMIT, |lab| {
+fn exit_cause_of_an_earlier_engine_is_not_reused() {
+    scenario("c-refused-once", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::in_sync(
             lab,
             Setup {
@@ -18,36 +20,36 @@ fn what_an_earlier_engine_said_is_over() {
             },
         );
         let (clients, watch) = (site.clients("c-refused-once"), site.watch());
-        clients.wait_by("a", 200, WORK);
-        watch.excuse(0);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        watch.exclude(0);
         site.nodes[0].freeze();
-        clients.wait_by("b", 200, WORK);
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.nodes[0].thaw();
         site.wait_roles(1);
-        watch.back(0, site.nodes[0].host.first_process());
-        site.nodes[1].order("swap", json!({}));
+        watch.include(0, site.nodes[0].host.init_pid());
+        site.nodes[1].module_request("swap", json!({}));
         site.wait_roles(0);
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
 
-        watch.excuse(1);
+        watch.exclude(1);
         site.power_off(1);
-        site.nodes[0].wait_phase("Alone", WORK);
-        clients.wait_by("a", 200, WORK);
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.nodes[0].kill("engine");
-        let codes = || site.nodes[0].codes();
+        let codes = || site.nodes[0].reason_codes();
         assert!(
-            tests::engine::wait_for(WORK, || codes()
+            tests::engine::wait_for(WORK_TIMEOUT, || codes()
                 .contains(&"engine_died".into())
                 .then_some(()))
             .is_some(),
             "{:?}",
             codes()
         );
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.boot(1);
-        watch.back(1, site.nodes[1].host.first_process());
+        watch.include(1, site.nodes[1].host.init_pid());
         site.nodes[1].start_daemon();
         site.wait_roles(0);
-        site.judge(0, clients, Some(watch));
+        site.finish_and_check(0, clients, Some(watch));
     });
 }

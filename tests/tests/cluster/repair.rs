@@ -1,12 +1,12 @@
 //! `verify --repair --source` in a cluster, while clients write.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::files::{pattern, rot};
+use tests::files::{corrupt_silently, pattern};
 use tests::lab::scenario;
 
 const SIZE: usize = 200_000;
@@ -14,14 +14,14 @@ const SIZE: usize = 200_000;
 /// Runs `verify --json` on a node, and returns its exit code and its result.
 fn verify(site: &Site, node: usize, options: &[&str]) -> (Option<i32>, Value) {
     let (code, text) =
-        site.nodes[node].try_operate([&["verify", MODULE, "--json"], options].concat());
+        site.nodes[node].try_run_cli([&["verify", MODULE, "--json"], options].concat());
     let result = serde_json::from_str(text.lines().next().unwrap_or_default());
     (code, result.unwrap_or_else(|_| panic!("{text}")))
 }
 
 /// Returns the versions of the file `name` in the conflict copies that `kept` lists on `node`.
 fn preserved(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
-    let listed = site.nodes[0].operate(["kept", MODULE, "--json"]);
+    let listed = site.nodes[0].run_cli(["kept", MODULE, "--json"]);
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let node = &site.nodes[node];
     let mut versions = Vec::new();
@@ -29,7 +29,7 @@ fn preserved(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
         let tree = Path::new(".understudy/kept").join(copy["id"].as_str().expect("an ID"));
         let read = |dir: &Path| fs::read(dir.join(&tree).join("tree").join(name)).ok();
         if copy["node"] == node.name {
-            versions.extend(node.all_bare().iter().filter_map(|dir| read(dir)));
+            versions.extend(node.backing_dirs().iter().filter_map(|dir| read(dir)));
         }
     }
     versions
@@ -37,24 +37,24 @@ fn preserved(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
 
 #[test]
 fn repair_from_the_secondary_swaps_and_loses_nothing() {
-    scenario("c-repair-source", LIMIT, |lab| {
+    scenario("c-repair-source", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(lab, Setup::default());
-        fs::write(site.nodes[0].seen().join("victim"), pattern(SIZE)).expect("write");
-        site.nodes[0].operate(["sync", MODULE]);
-        let rotten = rot(&site.nodes[0].bare().join("victim"), 70_000);
+        fs::write(site.nodes[0].mounted_dir().join("victim"), pattern(SIZE)).expect("write");
+        site.nodes[0].run_cli(["sync", MODULE]);
+        let corrupted = corrupt_silently(&site.nodes[0].backing_dir().join("victim"), 70_000);
         let (clients, watch) = (site.clients("c-repair-source"), site.watch());
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
 
-        let (code, text) = site.nodes[1].try_operate(["verify", MODULE]);
+        let (code, text) = site.nodes[1].try_run_cli(["verify", MODULE]);
         assert_eq!(code, Some(5), "{text}");
         assert!(text.contains("--repair --source b"), "{text}");
-        site.nodes[1].wait("aware of the difference", SOON, |shown| {
-            shown["nodes"][0]["unrepaired_differences"].is_u64()
+        site.nodes[1].wait_for_status("aware of the difference", REACTION_TIMEOUT, |status| {
+            status["nodes"][0]["unrepaired_differences"].is_u64()
         });
-        let (code, text) = site.nodes[1].try_operate(["status", "--check"]);
+        let (code, text) = site.nodes[1].try_run_cli(["status", "--check"]);
         assert!(code == Some(1) && text.contains("differ"), "{text}");
         let unknown = ["verify", MODULE, "--repair", "--source", "c"];
-        assert_eq!(site.nodes[0].try_operate(unknown).0, Some(2));
+        assert_eq!(site.nodes[0].try_run_cli(unknown).0, Some(2));
         let (code, result) = verify(&site, 0, &["--repair", "--source", "b", "--dry-run"]);
         assert_eq!(
             (code, result["swap"].as_bool()),
@@ -72,16 +72,16 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
         );
         assert_eq!(result["conflict_copies"][0]["node"], "a", "{result}");
         site.wait_roles(1);
-        for dir in [site.nodes[1].seen(), site.nodes[0].bare()] {
+        for dir in [site.nodes[1].mounted_dir(), site.nodes[0].backing_dir()] {
             assert!(fs::read(dir.join("victim")).expect("read") == pattern(SIZE));
         }
-        assert!(preserved(&site, 0, "victim").contains(&rotten));
+        assert!(preserved(&site, 0, "victim").contains(&corrupted));
 
-        // Equal copies need no swap.
+        // Equal copies need no switchover.
         assert_eq!(verify(&site, 1, &["--repair", "--source", "a"]).0, Some(0));
         assert_eq!(site.nodes[1].state(), "PRIM");
-        clients.wait_by("b", 100, WORK);
-        site.judge(1, clients, Some(watch));
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
+        site.finish_and_check(1, clients, Some(watch));
     });
 }
 
@@ -89,20 +89,20 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
 /// directory must not restart them before the large one has been compared and preserved.
 #[test]
 fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
-    scenario("c-repair-dirs", LIMIT, |lab| {
+    scenario("c-repair-dirs", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             directories: 2,
-            ..Setup::USUAL
+            ..Setup::DEFAULT
         };
         let site = Site::in_sync(lab, setup);
         let files = [("small", SIZE), ("large", 8 << 20)];
         let primary = &site.nodes[0];
-        for (dir, (name, size)) in primary.all_seen().iter().zip(files) {
+        for (dir, (name, size)) in primary.mounted_dirs().iter().zip(files) {
             fs::write(dir.join(name), pattern(size)).expect("write");
         }
-        primary.operate(["sync", MODULE]);
-        for (dir, (name, size)) in primary.all_bare().iter().zip(files) {
-            rot(&dir.join(name), size - 10);
+        primary.run_cli(["sync", MODULE]);
+        for (dir, (name, size)) in primary.backing_dirs().iter().zip(files) {
+            corrupt_silently(&dir.join(name), size - 10);
         }
 
         let (code, result) = verify(&site, 1, &["--repair", "--max-rate", "16MiB/s"]);
@@ -116,27 +116,27 @@ fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
             assert!(preserved(&site, 1, name) == [pattern(size)], "{name}");
         }
         site.wait_roles(0);
-        site.nodes[1].operate(["resync", MODULE, "--full"]);
+        site.nodes[1].run_cli(["resync", MODULE, "--full"]);
         site.wait_roles(0);
         site.stop_everywhere();
-        site.must_be_equal();
+        site.assert_trees_equal();
     });
 }
 
 /// The comparison after the swap takes longer than `settle`.
 #[test]
 fn failback_waits_for_a_repair_from_the_other_node() {
-    scenario("c-repair-failback", LIMIT, |lab| {
+    scenario("c-repair-failback", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             failback: true,
             times: "settle = \"3s\"",
-            ..Setup::USUAL
+            ..Setup::DEFAULT
         };
         let site = Site::in_sync(lab, setup);
         let content = pattern(6 << 20);
-        fs::write(site.nodes[0].seen().join("victim"), &content).expect("write");
-        site.nodes[0].operate(["sync", MODULE]);
-        rot(&site.nodes[0].bare().join("victim"), 70_000);
+        fs::write(site.nodes[0].mounted_dir().join("victim"), &content).expect("write");
+        site.nodes[0].run_cli(["sync", MODULE]);
+        corrupt_silently(&site.nodes[0].backing_dir().join("victim"), 70_000);
 
         let options = ["--repair", "--source", "b", "--max-rate", "1MiB/s"];
         let (code, result) = verify(&site, 0, &options);
@@ -146,7 +146,11 @@ fn failback_waits_for_a_repair_from_the_other_node() {
             "{result}"
         );
         site.wait_roles(0);
-        assert!(site.nodes[1].codes().contains(&"failback".to_owned()));
-        assert!(fs::read(site.nodes[0].seen().join("victim")).expect("read") == content);
+        assert!(
+            site.nodes[1]
+                .reason_codes()
+                .contains(&"failback".to_owned())
+        );
+        assert!(fs::read(site.nodes[0].mounted_dir().join("victim")).expect("read") == content);
     });
 }

@@ -1,6 +1,7 @@
-//! Samba from the ready module, and its own client: to that both nodes are one server, and a copy that was cut off is taken up again.
+//! Tests the samba template with Samba's own client. Both nodes must appear as one server, and an
+//! interrupted copy must be resumable.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -11,14 +12,15 @@ use tests::lab::scenario;
 use tests::rng::{Rng, seed};
 use tests::tree::Ignore;
 
-/// Users that every Debian has.
+/// Users that exist on every Debian system.
 const OWNER: &str = "daemon";
 const DENIED: &str = "games";
-/// More than the client reads before it sends.
+/// More than the client buffers before it starts sending.
 const BEFORE_CUT: usize = 24 << 20;
 
-/// Goes on at the end of what is there. Not by `smbclient reput`: that of Samba 4.17 writes the rest over the beginning, on any file system.
-const TAKE_UP: &str = r#"
+/// Resumes a copy at the end of the existing file. `smbclient reput` is not used, because in Samba
+/// 4.17 it writes the remainder over the beginning, on any file system.
+const RESUME_SCRIPT: &str = r#"
 import sys
 from samba import credentials
 from samba.dcerpc.security import SEC_FILE_WRITE_DATA
@@ -37,47 +39,48 @@ share.close(copy)
 "#;
 
 fn boot(host: &Host) {
-    for own in ["/run", "/var/log/samba", "/var/cache/samba"] {
-        host.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", own]);
+    for dir in ["/run", "/var/log/samba", "/var/cache/samba"] {
+        host.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", dir]);
     }
 }
 
-fn client(site: &Site, program: &str, user: &str, words: &[&str]) -> Command {
+fn client(site: &Site, program: &str, user: &str, args: &[&str]) -> Command {
     let mut command = site.hub.command(program);
     command
         .arg(format!("//{}/share", site.virtual_address()))
         .arg(format!("--user={user}%secret"))
-        .args(words);
+        .args(args);
     command
 }
 
 #[track_caller]
-fn must_say(mut command: Command, what: &str) {
+fn assert_prints(mut command: Command, expected: &str) {
     let output = command.output().expect("run nsenter");
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(
-        said.contains(what),
-        "{command:?} did not say `{what}`:\n{said}"
+        printed.contains(expected),
+        "{command:?} did not print `{expected}`:\n{printed}"
     );
 }
 
-fn must_be_the_same_server(site: &Site) {
-    must_say(
+fn assert_same_server(site: &Site) {
+    assert_prints(
         client(site, "smbclient", OWNER, &["-c", "get letter:note -"]),
         "[share]",
     );
-    must_say(
+    assert_prints(
         client(site, "smbcacls", OWNER, &["letter"]),
         &format!("ACL:FILES\\{DENIED}:DENIED"),
     );
-    must_say(
+    assert_prints(
         client(site, "smbclient", DENIED, &["-c", "get letter -"]),
         "NT_STATUS_ACCESS_DENIED opening",
     );
 }
 
-/// The client reads from a pipe that stays open, so that it is in the middle of its copy however long `moves` takes.
-fn copy_across(site: &mut Site, from: usize, source: &str, moves: impl FnOnce(&mut Site)) {
+/// Runs `move_module` during a copy, and then resumes the copy. The client reads from a pipe that
+/// stays open, so the copy is in progress however long the move takes.
+fn copy_across(site: &mut Site, from: usize, source: &str, move_module: impl FnOnce(&mut Site)) {
     let (name, bytes) = (
         format!("copy{from}"),
         fs::read(source).expect("read the source"),
@@ -91,44 +94,45 @@ fn copy_across(site: &mut Site, from: usize, source: &str, moves: impl FnOnce(&m
         .expect("stdin is piped")
         .write_all(&bytes[..BEFORE_CUT])
         .expect("feed the client");
-    let replica = site.nodes[1 - from].bare().join(&name);
-    wait_for(WORK, || {
+    let replica = site.nodes[1 - from].backing_dir().join(&name);
+    wait_for(WORK_TIMEOUT, || {
         fs::metadata(&replica).ok().filter(|file| file.len() > 0)
     })
-    .expect("the copy begins");
-    moves(site);
+    .expect("the copy starts");
+    move_module(site);
     assert!(
         !copy.wait().expect("wait for the client").success(),
-        "the client is told that its copy was cut off"
+        "the client must report that the copy was interrupted"
     );
-    let there = || fs::read(site.nodes[1 - from].seen().join(&name)).expect("read the copy");
+    let read_copy =
+        || fs::read(site.nodes[1 - from].mounted_dir().join(&name)).expect("read the copy");
     assert!(
-        !there().is_empty() && bytes.starts_with(&there()),
-        "what has arrived is no beginning of the source"
+        !read_copy().is_empty() && bytes.starts_with(&read_copy()),
+        "the partial copy is not a prefix of the source"
     );
     site.hub.run([
         "/usr/bin/python3",
         "-c",
-        TAKE_UP,
+        RESUME_SCRIPT,
         &site.virtual_address().to_string(),
         OWNER,
         source,
         &name,
     ]);
-    assert!(there() == bytes, "the copy differs");
-    must_be_the_same_server(site);
+    assert!(read_copy() == bytes, "the copy differs");
+    assert_same_server(site);
 }
 
 #[test]
-fn a_share_moves_beneath_a_copy() {
-    scenario("c-samba", LIMIT, |lab| {
+fn share_moves_during_a_copy() {
+    scenario("c-samba", SCENARIO_TIMEOUT, |lab| {
         let [share, config, source] =
             ["share", "smb.conf", "source"].map(|name| lab.dir.join(name).display().to_string());
         let mut random = Rng::new(seed("c-samba"));
         fs::write(
             &source,
             (0..4 << 20)
-                .map(|_| random.number().to_le_bytes())
+                .map(|_| random.next_u64().to_le_bytes())
                 .collect::<Vec<_>>()
                 .as_flattened(),
         )
@@ -154,7 +158,7 @@ fn a_share_moves_beneath_a_copy() {
         site.nodes[0].host.run(["mkdir", "/var/lib/samba/private"]);
         site.nodes[0].host.run(["chown", OWNER, &share]);
         let address = format!("address={}/24", site.virtual_address());
-        site.make(
+        site.create_from_template(
             "samba",
             &[
                 format!("directory={share}"),
@@ -170,7 +174,7 @@ fn a_share_moves_beneath_a_copy() {
                 &format!("printf 'secret\\nsecret\\n' | smbpasswd -c {config} -s -a {user}"),
             ]);
         }
-        must_say(
+        assert_prints(
             client(
                 &site,
                 "smbclient",
@@ -182,7 +186,7 @@ fn a_share_moves_beneath_a_copy() {
             ),
             "putting file",
         );
-        must_say(
+        assert_prints(
             client(&site, "smbclient", DENIED, &["-c", "get letter -"]),
             "root:",
         );
@@ -194,26 +198,26 @@ fn a_share_moves_beneath_a_copy() {
         )
         .status();
         assert!(deny.expect("run nsenter").success());
-        must_be_the_same_server(&site);
+        assert_same_server(&site);
 
-        // First, so that no orderly stop has written the passwords out.
+        // Test the power cut first, before any clean shutdown has flushed the passwords.
         copy_across(&mut site, 0, &source, |site| {
             site.power_off(0);
-            site.nodes[1].wait_state("ALONE", WORK);
+            site.nodes[1].wait_state("ALONE", WORK_TIMEOUT);
             site.power_on(0);
             site.wait_roles(1);
         });
         copy_across(&mut site, 1, &source, |site| {
-            site.nodes[1].order_here("swap");
+            site.nodes[1].local_module_request("swap");
             site.wait_roles(0);
         });
         assert!(
             !site.nodes[1]
-                .codes()
+                .reason_codes()
                 .contains(&"directory_in_use".to_owned()),
-            "`stop` has left some of Samba"
+            "`stop` left Samba processes running"
         );
         site.stop_everywhere();
-        site.must_be_equal_but(&["private/msg.sock"], &Ignore::default());
+        site.assert_trees_equal_except(&["private/msg.sock"], &Ignore::default());
     });
 }

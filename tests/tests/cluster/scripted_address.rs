@@ -1,16 +1,16 @@
-//! An address that a script moves: it is called where the module leads, and when it does so no more; if it fails, the other
-//! node leads.
+//! Tests a virtual IP that a script moves. The script is called when a node becomes primary and
+//! when it stops being primary. If it fails, the other node takes over.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use serde_json::json;
 use std::fs;
-use tests::cluster::{SOON, Setup, Site};
+use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::engine::wait_for;
 use tests::lab::scenario;
 
 #[test]
-fn the_script_is_called_where_the_module_leads() {
-    scenario("c-scripted", LIMIT, |lab| {
+fn address_script_follows_the_primary() {
+    scenario("c-scripted", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
@@ -21,36 +21,37 @@ fn the_script_is_called_where_the_module_leads() {
         );
         let address = format!("{}/24", site.virtual_address());
         let moves = || fs::read_to_string(lab.dir.join("moves")).unwrap_or_default();
-        let moved = |node: &str, word: &str| {
-            let line = format!("{node} {word} {address}");
+        let expect_call = |node: &str, action: &str| {
+            let line = format!("{node} {action} {address}");
             assert!(
-                wait_for(SOON, || moves()
+                wait_for(REACTION_TIMEOUT, || moves()
                     .lines()
-                    .any(|told| told == line)
+                    .any(|logged| logged == line)
                     .then_some(()))
                 .is_some(),
                 "no `{line}` in\n{}",
                 moves()
             );
         };
-        moved("a", "add");
-        site.nodes[1].order("swap", json!({}));
+        expect_call("a", "add");
+        site.nodes[1].module_request("swap", json!({}));
         site.wait_roles(1);
-        moved("a", "remove");
-        moved("b", "add");
-        // The provider refuses `a`: it does not lead, as with an application that does not start, and hands it back.
+        expect_call("a", "remove");
+        expect_call("b", "add");
+        // The provider refuses `a`. As with an application that fails to start, `a` hands the
+        // module back.
         fs::write(lab.dir.join("a.stuck"), "").expect("write a file");
         fs::remove_file(lab.dir.join("moves")).expect("remove");
-        site.nodes[1].order("swap", json!({}));
-        moved("a", "add");
-        moved("b", "add");
-        site.nodes[1].wait_phase("Prim", SOON);
+        site.nodes[1].module_request("swap", json!({}));
+        expect_call("a", "add");
+        expect_call("b", "add");
+        site.nodes[1].wait_phase("Prim", REACTION_TIMEOUT);
         fs::remove_file(lab.dir.join("a.stuck")).expect("remove");
         fs::remove_file(lab.dir.join("moves")).expect("remove");
-        site.nodes[0].order_here("reset");
+        site.nodes[0].local_module_request("reset");
         site.wait_roles(1);
-        site.nodes[1].order("swap", json!({}));
+        site.nodes[1].module_request("swap", json!({}));
         site.wait_roles(0);
-        moved("a", "add");
+        expect_call("a", "add");
     });
 }

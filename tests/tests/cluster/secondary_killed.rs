@@ -1,29 +1,34 @@
-//! The secondary is gone: the application goes on alone, and the secondary gets what it missed when it returns.
+//! The secondary fails. The application continues degraded, and the secondary is resynchronised
+//! when it returns.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 #[test]
-fn the_application_goes_on() {
-    scenario("c-second", LIMIT, |lab| {
+fn application_survives_loss_of_the_secondary() {
+    scenario("c-second", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::in_sync(lab, Setup::default());
         let (clients, watch) = (site.clients("c-second"), site.watch());
-        clients.wait_by("a", 200, WORK);
-        let application = site.nodes[0].application();
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        let application = site.nodes[0].application_pid();
         site.nodes[1].kill("engine");
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.wait_roles(0);
-        watch.excuse(1);
+        watch.exclude(1);
         site.power_off(1);
-        site.nodes[0].wait_phase("Alone", WORK);
-        clients.wait_by("a", 300, WORK);
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         site.boot(1);
-        watch.back(1, site.nodes[1].host.first_process());
+        watch.include(1, site.nodes[1].host.init_pid());
         site.nodes[1].start_daemon();
         site.wait_roles(0);
-        assert_eq!(site.nodes[0].application(), application);
-        assert_eq!(clients.tally().by.len(), 1, "only the primary acknowledged");
-        site.judge(0, clients, Some(watch));
+        assert_eq!(site.nodes[0].application_pid(), application);
+        assert_eq!(
+            clients.stats().by_node.len(),
+            1,
+            "only the primary may acknowledge"
+        );
+        site.finish_and_check(0, clients, Some(watch));
     });
 }

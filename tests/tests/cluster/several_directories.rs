@@ -1,284 +1,317 @@
-//! A module of two directories, whose application changes both in turn: what is in one depends on what was acknowledged in
-//! the other. The judge of the ledger sees both as one tree, so a change without the one before it is found.
+//! A module with two directories, whose application writes to both in turn, so that the content of
+//! one depends on writes acknowledged in the other. The ledger checker treats both as one tree and
+//! detects a write whose predecessor is missing.
 
-use crate::stories::{host_goes_and_returns, moves_to_the_other};
-use crate::{LIMIT, WORK};
+use crate::common::{assert_fails_over, fail_over_and_rejoin};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::time::Duration;
-use tests::cluster::till::read_all;
+use tests::cluster::ledger_server::read_all;
 use tests::cluster::{Setup, Site};
 use tests::hosts::kill;
 use tests::lab::scenario;
-use tests::ledger::{check_ahead, check_final};
+use tests::ledger::{check_final, check_write_behind};
 
-const TWO: Setup = Setup {
+const TWO_DIRECTORIES: Setup = Setup {
     directories: 2,
-    ..Setup::USUAL
+    ..Setup::DEFAULT
 };
-const AHEAD: Setup = Setup {
+const WRITE_BEHIND: Setup = Setup {
     ack: "fsync",
-    ..TWO
+    ..TWO_DIRECTORIES
 };
-const LONG: Duration = Duration::from_secs(240);
+const LONG_DEADLINE: Duration = Duration::from_secs(240);
 
-fn generations(site: &Site, which: usize) -> Vec<String> {
-    let shown = site.nodes[which].shown();
-    let all = shown["directory_states"]
+fn generations(site: &Site, index: usize) -> Vec<String> {
+    let status = site.nodes[index].module_status();
+    let directories = status["directory_states"]
         .as_array()
         .cloned()
         .unwrap_or_default();
-    all.iter()
-        .map(|one| one["generation"].as_str().unwrap_or_default().to_owned())
+    directories
+        .iter()
+        .map(|directory| {
+            directory["generation"]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned()
+        })
         .collect()
 }
 
-/// Takeover, return, handover and back.
-fn the_host_of_the_primary_is_gone(name: &'static str, setup: Setup) {
-    scenario(name, LONG, move |lab| {
+/// Fails over, brings the old primary back, and switches over to it.
+fn fail_over_and_switch_back(name: &'static str, setup: Setup) {
+    scenario(name, LONG_DEADLINE, move |lab| {
         let mut site = Site::in_sync(lab, setup);
-        let (clients, watch) = (site.clients(name), site.watch());
-        host_goes_and_returns(&mut site, &clients, &watch, |site| {
+        let (clients, vip_monitor) = (site.clients(name), site.watch());
+        fail_over_and_rejoin(&mut site, &clients, &vip_monitor, |site| {
             let both = generations(site, 1);
             assert!(
                 both.len() == 2 && both[0] == both[1],
                 "directories at different generations: {both:?}"
             );
         });
-        clients.wait_by("b", 100, WORK);
-        site.nodes[1].order_here("swap");
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
+        site.nodes[1].local_module_request("swap");
         site.wait_roles(0);
-        clients.wait_by("a", 100, WORK);
-        site.judge(0, clients, Some(watch));
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+        site.finish_and_check(0, clients, Some(vip_monitor));
     });
 }
 
 #[test]
-fn the_prefix_holds_across_both() {
-    the_host_of_the_primary_is_gone("c-two-gone", TWO);
+fn failover_keeps_prefix_across_directories() {
+    fail_over_and_switch_back("c-two-gone", TWO_DIRECTORIES);
 }
 
 #[test]
-fn with_a_witness() {
-    the_host_of_the_primary_is_gone(
+fn failover_with_witness_keeps_prefix() {
+    fail_over_and_switch_back(
         "c-two-witness",
         Setup {
             witness: true,
-            ..TWO
+            ..TWO_DIRECTORIES
         },
     );
 }
 
-/// What the other node has is looked at before anything runs on it.
+/// The secondary's data is inspected before any application runs on it.
 #[test]
-fn what_the_secondary_has_is_one_point_of_the_history() {
-    scenario("c-two-prefix", LIMIT, |lab| {
-        let mut site = Site::in_sync(lab, TWO);
+fn secondary_holds_one_point_in_history() {
+    scenario("c-two-prefix", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::in_sync(lab, TWO_DIRECTORIES);
         let clients = site.clients("c-two-prefix");
-        clients.wait_by("a", 500, WORK);
+        clients.wait_for_acks_from("a", 500, WORK_TIMEOUT);
         site.power_off(0);
         site.power_off(1);
-        let notes = clients.stop();
+        let history = clients.stop();
         check_final(
-            &notes,
-            &read_all(&site.nodes[1].all_bare(), tests::cluster::site::THREADS),
+            &history,
+            &read_all(
+                &site.nodes[1].backing_dirs(),
+                tests::cluster::site::CLIENT_THREADS,
+            ),
         )
-        .must_be_clean();
+        .assert_clean();
     });
 }
 
 #[test]
-fn an_engine_that_is_killed_is_the_modules() {
-    moves_to_the_other("c-two-engine", TWO, |_, site| {
+fn killing_one_engine_fails_over_the_module() {
+    assert_fails_over("c-two-engine", TWO_DIRECTORIES, |_, site| {
         site.nodes[0].kill("second engine")
     });
 }
 
-/// One directory loses its secondary, and the other node cannot even say that it gives way: the primary goes on alone in both,
-/// and the other node does not lead with what it has, whatever becomes of the primary.
+/// One directory loses its secondary, which is too unresponsive to consent. The primary must
+/// continue degraded in both directories, and the secondary must not be promoted with its data,
+/// even if the primary dies.
 #[test]
-fn without_one_session_the_secondary_does_not_lead() {
-    scenario("c-two-session", LONG, |lab| {
+fn secondary_missing_one_session_is_not_promoted() {
+    scenario("c-two-session", LONG_DEADLINE, |lab| {
         let mut site = Site::in_sync(
             lab,
             Setup {
                 witness: true,
-                ..TWO
+                ..TWO_DIRECTORIES
             },
         );
         let clients = site.clients("c-two-session");
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let before = generations(&site, 0);
         kill(
-            site.nodes[1].second_engine().expect("it runs"),
+            site.nodes[1]
+                .second_engine_pid()
+                .expect("the engine is running"),
             Signal::STOP,
         );
-        site.nodes[0].wait_phase("Alone", WORK);
-        clients.wait_by("a", 200, WORK);
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let after = generations(&site, 0);
         assert!(
             after[0] == after[1] && after[0] != before[0],
             "before {before:?}, after {after:?}"
         );
         site.power_off(0);
-        site.nodes[1].wait("told that it may not", WORK, |shown| {
-            shown["state"] == "WAIT"
+        site.nodes[1].wait_for_status("waiting instead of taking over", WORK_TIMEOUT, |status| {
+            status["state"] == "WAIT"
         });
-        if let Some(engine) = site.nodes[1].second_engine() {
+        if let Some(engine) = site.nodes[1].second_engine_pid() {
             kill(engine, Signal::CONT);
         }
         site.power_on(0);
         site.wait_roles(0);
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         assert_eq!(
-            clients.tally().by.len(),
+            clients.stats().by_node.len(),
             1,
-            "only the primary acknowledged: {:?}",
-            clients.tally().by
+            "only the primary may acknowledge: {:?}",
+            clients.stats().by_node
         );
-        site.judge(0, clients, None);
+        site.finish_and_check(0, clients, None);
     });
 }
 
-/// The same with the other node's consent: its second engine is killed, and the module follows again as a whole.
+/// The same with the secondary's consent: its second engine is killed, and all directories of the
+/// module resume replication together.
 #[test]
-fn a_secondary_follows_again_as_a_whole() {
-    scenario("c-two-second", LIMIT, |lab| {
-        let site = Site::in_sync(lab, TWO);
+fn secondary_rejoins_with_all_directories() {
+    scenario("c-two-second", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::in_sync(lab, TWO_DIRECTORIES);
         let clients = site.clients("c-two-second");
-        clients.wait_by("a", 200, WORK);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let before = generations(&site, 0);
         site.nodes[1].kill("second engine");
-        site.nodes[0].wait("at another generation", WORK, |_| {
-            let now = generations(&site, 0);
-            now.len() == 2 && now[0] == now[1] && now[0] != before[0]
+        site.nodes[0].wait_for_status("at a new generation", WORK_TIMEOUT, |_| {
+            let current = generations(&site, 0);
+            current.len() == 2 && current[0] == current[1] && current[0] != before[0]
         });
         site.wait_roles(0);
         assert_eq!(generations(&site, 0), generations(&site, 1));
-        clients.wait_by("a", 200, WORK);
-        site.judge(0, clients, None);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        site.finish_and_check(0, clients, None);
     });
 }
 
-/// The daemon is gone and the other one takes over both engines as it finds them.
+/// A restarted daemon adopts both running engines.
 #[test]
-fn a_daemon_that_returns_finds_both_engines() {
-    scenario("c-two-daemon", LIMIT, |lab| {
-        let mut site = Site::in_sync(lab, TWO);
+fn restarted_daemon_adopts_both_engines() {
+    scenario("c-two-daemon", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::in_sync(lab, TWO_DIRECTORIES);
         let clients = site.clients("c-two-daemon");
-        clients.wait_by("a", 200, WORK);
-        let engines = (site.nodes[0].engine(), site.nodes[0].second_engine());
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        let engines = (
+            site.nodes[0].engine_pid(),
+            site.nodes[0].second_engine_pid(),
+        );
         site.nodes[0].kill_daemon();
-        clients.wait_by("a", 100, WORK);
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         site.nodes[0].start_daemon();
         site.wait_roles(0);
         assert_eq!(
-            (site.nodes[0].engine(), site.nodes[0].second_engine()),
+            (
+                site.nodes[0].engine_pid(),
+                site.nodes[0].second_engine_pid()
+            ),
             engines
         );
-        site.judge(0, clients, None);
+        site.finish_and_check(0, clients, None);
     });
 }
 
-/// Sessions end and begin under load, roles change, and at last one stream stands still while the others flow. Of three
-/// engines, the one that left last was killed.
+/// Sessions restart under load, the roles switch, and finally one stream stalls while the others
+/// continue. Three directories are used as a regression test: of three engines, the last to exit
+/// used to be killed.
 #[test]
-fn answered_ahead_the_secondary_has_one_point_and_all_that_was_flushed() {
-    scenario("c-two-ahead", LONG, |lab| {
+fn write_behind_keeps_prefix_and_flushed_writes() {
+    scenario("c-two-ahead", LONG_DEADLINE, |lab| {
         let mut site = Site::in_sync(
             lab,
             Setup {
                 directories: 3,
-                ..AHEAD
+                ..WRITE_BEHIND
             },
         );
         let clients = site.clients("c-two-ahead");
-        clients.wait_by("a", 300, WORK);
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let before = generations(&site, 0);
         site.nodes[1].kill("second engine");
-        site.nodes[0].wait("at another generation", WORK, |_| {
-            generations(&site, 0).iter().all(|now| *now != before[0])
+        site.nodes[0].wait_for_status("at a new generation", WORK_TIMEOUT, |_| {
+            generations(&site, 0)
+                .iter()
+                .all(|current| *current != before[0])
         });
         site.wait_roles(0);
-        site.nodes[0].order_here("swap");
+        site.nodes[0].local_module_request("swap");
         site.wait_roles(1);
-        clients.wait_by("b", 300, WORK);
-        // Nobody consents any more, or takes over.
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
+        // With its daemon dead, this node can neither consent nor take over.
         site.nodes[0].kill_daemon();
-        kill(site.nodes[0].engine().expect("it runs"), Signal::STOP);
+        kill(
+            site.nodes[0].engine_pid().expect("the engine is running"),
+            Signal::STOP,
+        );
         site.nodes[1].freeze();
         site.power_off(1);
         site.power_off(0);
-        check_ahead(
+        check_write_behind(
             &clients.stop(),
-            &read_all(&site.nodes[0].all_bare(), tests::cluster::site::THREADS),
+            &read_all(
+                &site.nodes[0].backing_dirs(),
+                tests::cluster::site::CLIENT_THREADS,
+            ),
         )
-        .must_be_clean();
+        .assert_clean();
     });
 }
 
 #[test]
-fn a_change_does_not_overtake_one_in_the_other_directory() {
-    scenario("c-two-overtake", LONG, |lab| {
-        let mut site = Site::in_sync(lab, AHEAD);
-        let seen: Vec<_> = site.nodes[0]
+fn writes_stay_ordered_across_directories() {
+    scenario("c-two-overtake", LONG_DEADLINE, |lab| {
+        let mut site = Site::in_sync(lab, WRITE_BEHIND);
+        let mounted: Vec<_> = site.nodes[0]
             .data
             .iter()
-            .map(|place| site.nodes[0].host.view(place))
+            .map(|path| site.nodes[0].host.view(path))
             .collect();
-        let there = site.nodes[1].all_bare();
-        fs::write(seen[1].join("covered"), "by a flush elsewhere").expect("write");
-        File::open(&seen[0])
+        let replicas = site.nodes[1].backing_dirs();
+        fs::write(mounted[1].join("covered"), "by a flush elsewhere").expect("write");
+        File::open(&mounted[0])
             .and_then(|directory| directory.sync_all())
             .expect("flush");
         assert_eq!(
-            fs::read_to_string(there[1].join("covered")).expect("it is there"),
+            fs::read_to_string(replicas[1].join("covered"))
+                .expect("the flushed file is replicated"),
             "by a flush elsewhere"
         );
 
-        // Without its daemon the other node takes no new session.
+        // Without its daemon, the secondary accepts no new session.
         site.nodes[1].kill_daemon();
         kill(
-            site.nodes[1].second_engine().expect("it runs"),
+            site.nodes[1]
+                .second_engine_pid()
+                .expect("the engine is running"),
             Signal::STOP,
         );
-        fs::write(seen[1].join("cause"), "").expect("write");
-        fs::write(seen[0].join("effect"), "").expect("write");
-        site.nodes[0].wait_phase("Alone", WORK);
-        assert!(there[1].join("cause").exists() || !there[0].join("effect").exists());
+        fs::write(mounted[1].join("cause"), "").expect("write");
+        fs::write(mounted[0].join("effect"), "").expect("write");
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        assert!(replicas[1].join("cause").exists() || !replicas[0].join("effect").exists());
     });
 }
 
-/// The streams end at different points; the engine that waits for the other one must not keep the node from leading.
+/// The streams end at different points. An engine that waits for the other directory's stream must
+/// not prevent the promotion.
 #[test]
-fn answered_ahead_the_other_node_takes_over() {
-    scenario("c-two-ahead-gone", LONG, |lab| {
+fn write_behind_does_not_block_failover() {
+    scenario("c-two-ahead-gone", LONG_DEADLINE, |lab| {
         let mut site = Site::in_sync(
             lab,
             Setup {
                 witness: true,
-                ..AHEAD
+                ..WRITE_BEHIND
             },
         );
         let clients = site.clients("c-two-ahead-gone");
-        clients.wait_by("a", 300, WORK);
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         site.power_off(0);
-        clients.wait_by("b", 300, WORK);
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         site.power_on(0);
         site.wait_roles(1);
         clients.stop();
         site.stop_everywhere();
-        site.must_be_equal();
+        site.assert_trees_equal();
     });
 }
 
 #[test]
-fn an_older_secondary_is_waited_for() {
-    the_host_of_the_primary_is_gone(
+fn older_secondary_disables_write_behind() {
+    fail_over_and_switch_back(
         "c-two-older",
         Setup {
-            older: Some(1),
-            ..AHEAD
+            old_protocol_node: Some(1),
+            ..WRITE_BEHIND
         },
     );
 }

@@ -1,10 +1,10 @@
 //! A node reboots, and the primary is lost for good during the resync that follows. The operator
 //! restores the pre-resync snapshot and promotes the node, as the manual describes.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use serde_json::Value;
 use std::fs;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::files::{copy_tree, pattern};
 use tests::lab::scenario;
@@ -22,7 +22,7 @@ enum Outage {
 }
 
 fn primary_is_lost_during_the_resync(name: &'static str, outage: Outage) {
-    scenario(name, LIMIT, move |lab| {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let setup = Setup {
             resync_max_rate: Some("1MiB/s"),
             ..Setup::default()
@@ -33,84 +33,96 @@ fn primary_is_lost_during_the_resync(name: &'static str, outage: Outage) {
             Outage::SecondaryReboots | Outage::SecondaryLosesPower => (1, 0),
         };
         let is_crash = outage != Outage::SecondaryReboots;
-        let files = site.nodes[0].seen().join("files");
+        let files = site.nodes[0].mounted_dir().join("files");
         fs::create_dir(&files).expect("mkdir");
         for n in 0..FILES {
             fs::write(files.join(n.to_string()), pattern(SIZE)).expect("write");
         }
-        site.nodes[0].operate(["sync", MODULE]);
+        site.nodes[0].run_cli(["sync", MODULE]);
 
         if !is_crash {
-            site.nodes[survivor].operate(["shutdown"]);
+            site.nodes[survivor].run_cli(["shutdown"]);
         }
         site.power_off(survivor);
-        site.nodes[lost].wait_state("ALONE", SOON);
+        site.nodes[lost].wait_state("ALONE", REACTION_TIMEOUT);
         let expected = lab.dir.join("expected");
-        copy_tree(&site.nodes[survivor].bare().join("files"), &expected);
-        let files = site.nodes[lost].seen().join("files");
+        copy_tree(&site.nodes[survivor].backing_dir().join("files"), &expected);
+        let files = site.nodes[lost].mounted_dir().join("files");
         for n in 0..FILES {
             fs::write(files.join(n.to_string()), vec![n; SIZE]).expect("write");
         }
 
         site.power_on(survivor);
-        site.nodes[survivor].wait("a resync has changed data", SOON, |shown| {
-            let saved = shown["consistent"]["bytes"].as_u64();
-            saved.is_some_and(|bytes| bytes > 1 << 20)
-        });
-        site.nodes[lost].wait("the primary shows the snapshot", SOON, |shown| {
-            shown["peer_consistent"]["crash_consistent"] == is_crash
-        });
+        site.nodes[survivor].wait_for_status(
+            "a resync has changed data",
+            REACTION_TIMEOUT,
+            |status| {
+                let saved = status["consistent"]["bytes"].as_u64();
+                saved.is_some_and(|bytes| bytes > 1 << 20)
+            },
+        );
+        site.nodes[lost].wait_for_status(
+            "the primary shows the snapshot",
+            REACTION_TIMEOUT,
+            |status| status["peer_consistent"]["crash_consistent"] == is_crash,
+        );
         site.power_off(lost);
         let node = &site.nodes[survivor];
-        node.wait("an unfinished copy", SOON, |shown| {
-            shown["phase"] == "Waiting" && shown["data"] == "inconsistent"
-        });
-        let torn = differences(&expected, &node.bare().join("files"), &Ignore::default());
+        node.wait_for_status(
+            "waiting with inconsistent data",
+            REACTION_TIMEOUT,
+            |status| status["phase"] == "Waiting" && status["data"] == "inconsistent",
+        );
+        let torn = differences(
+            &expected,
+            &node.backing_dir().join("files"),
+            &Ignore::default(),
+        );
         assert!(!torn.is_empty(), "the resync changed nothing");
 
         let kept: Value =
-            serde_json::from_str(&node.operate(["kept", MODULE, "--json"])).expect("JSON");
+            serde_json::from_str(&node.run_cli(["kept", MODULE, "--json"])).expect("JSON");
         assert_eq!(kept["consistent"][0]["state"], "kept");
         assert_eq!(kept["consistent"][0]["crash_consistent"], is_crash);
-        let must_label = |text: &str| assert_eq!(text.contains(LABEL), is_crash, "{text}");
-        must_label(&node.operate(["kept", MODULE]));
-        must_label(&node.try_operate(["status", MODULE]).1);
-        let (code, refusal) = node.try_operate(["promote", MODULE]);
+        let assert_label = |text: &str| assert_eq!(text.contains(LABEL), is_crash, "{text}");
+        assert_label(&node.run_cli(["kept", MODULE]));
+        assert_label(&node.try_run_cli(["status", MODULE]).1);
+        let (code, refusal) = node.try_run_cli(["promote", MODULE]);
         assert_eq!(code, Some(3), "{refusal}");
         assert!(refusal.contains("restore"), "{refusal}");
-        must_label(&refusal);
+        assert_label(&refusal);
 
-        must_label(&node.operate(["kept", MODULE, "restore"]));
-        node.wait("restored", SOON, |shown| {
-            shown["data"] == "outdated" && shown["crash_consistent"] == is_crash
+        assert_label(&node.run_cli(["kept", MODULE, "restore"]));
+        node.wait_for_status("restored", REACTION_TIMEOUT, |status| {
+            status["data"] == "outdated" && status["crash_consistent"] == is_crash
         });
-        let (code, refusal) = node.try_operate(["promote", MODULE]);
+        let (code, refusal) = node.try_run_cli(["promote", MODULE]);
         assert_eq!(code, Some(3), "{refusal}");
         assert!(refusal.contains("--accept outdated"), "{refusal}");
-        must_label(&refusal);
-        must_label(&node.operate(["promote", MODULE, "--accept", "outdated"]));
-        node.wait_state("ALONE", SOON);
+        assert_label(&refusal);
+        assert_label(&node.run_cli(["promote", MODULE, "--accept", "outdated"]));
+        node.wait_state("ALONE", REACTION_TIMEOUT);
 
-        let files = node.seen().join("files");
+        let files = node.mounted_dir().join("files");
         assert_eq!(differences(&expected, &files, &Ignore::default()), [""; 0]);
         for n in 0..FILES {
             assert!(fs::read(files.join(n.to_string())).expect("read") == pattern(SIZE));
         }
-        assert_eq!(node.shown()["crash_consistent"], false);
+        assert_eq!(node.module_status()["crash_consistent"], false);
     });
 }
 
 #[test]
-fn the_secondary_rebooted() {
+fn snapshot_restores_after_secondary_reboot() {
     primary_is_lost_during_the_resync("c-snap-reboot", Outage::SecondaryReboots);
 }
 
 #[test]
-fn the_secondary_lost_power() {
+fn snapshot_restores_after_secondary_power_cut() {
     primary_is_lost_during_the_resync("c-snap-cut", Outage::SecondaryLosesPower);
 }
 
 #[test]
-fn the_previous_primary_lost_power() {
+fn snapshot_restores_after_primary_power_cut() {
     primary_is_lost_during_the_resync("c-snap-primary", Outage::PrimaryLosesPower);
 }

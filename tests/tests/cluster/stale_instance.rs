@@ -1,7 +1,7 @@
 //! An instance of the application is started by hand on the secondary and caches the data. After a
 //! swap, the node must serve the current data from a new instance.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -41,20 +41,20 @@ fn swap_to_stale_instance(name: &str, edits: &[(&str, &str)]) {
         .iter()
         .map(|&(old, new)| (old.to_owned(), new.to_owned()))
         .collect();
-    scenario(name, LIMIT, move |lab| {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let (data, program) = (lab.dir.join("data"), lab.dir.join("stale-cache"));
         fs::write(&program, CACHE).expect("write the application");
         fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("chmod it");
         let command = format!("{} {}", program.display(), data.display());
         let mut site = site_with_private_run(lab, &data);
-        fs::write(site.nodes[0].seen().join("value"), "old").expect("write the data");
+        fs::write(site.nodes[0].mounted_dir().join("value"), "old").expect("write the data");
         let mut edits: Vec<(&str, &str)> = edits.iter().map(|(a, b)| (&**a, &**b)).collect();
         edits.push(PRIVATE_LOG);
         let settings = [
             format!("directory={}", data.display()),
             format!("command={command}"),
         ];
-        site.make_edited("mirror", &settings, &edits);
+        site.create_from_template_with_edits("mirror", &settings, &edits);
 
         let [primary, secondary] = &site.nodes;
         let host = &secondary.host;
@@ -66,24 +66,32 @@ fn swap_to_stale_instance(name: &str, edits: &[(&str, &str)]) {
             format!("{}/config/modules/{MODULE}/start", host.dir.display()),
         ]);
         wait_served(host, "old");
-        fs::write(primary.seen().join("value"), "new").expect("change the data");
+        fs::write(primary.mounted_dir().join("value"), "new").expect("change the data");
 
-        primary.operate(["swap", MODULE]);
+        primary.run_cli(["swap", MODULE]);
         site.wait_roles(1);
         wait_served(host, "new");
         assert!(
             !host.view(Path::new("/run/saved")).exists(),
             "the stale instance was allowed to save its state"
         );
-        assert!(secondary.codes().contains(&"stale_instance".to_owned()));
-        assert!(!primary.codes().contains(&"stale_instance".to_owned()));
+        assert!(
+            secondary
+                .reason_codes()
+                .contains(&"stale_instance".to_owned())
+        );
+        assert!(
+            !primary
+                .reason_codes()
+                .contains(&"stale_instance".to_owned())
+        );
     });
 }
 
 /// The stop script cannot stop a server that was started by hand, so that node must not serve.
 #[test]
 fn an_instance_that_cannot_be_stopped_prevents_the_promotion() {
-    scenario("c-stale-port", LIMIT, |lab| {
+    scenario("c-stale-port", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("data");
         let mut site = site_with_private_run(lab, &data);
         let server = |directory: &Path| {
@@ -95,7 +103,7 @@ fn an_instance_that_cannot_be_stopped_prevents_the_promotion() {
             format!("command={}", server(&data)),
             format!("port={PORT}"),
         ];
-        site.make_edited("mirror", &settings, &[PRIVATE_LOG]);
+        site.create_from_template_with_edits("mirror", &settings, &[PRIVATE_LOG]);
         let [primary, secondary] = &site.nodes;
         let by_hand = format!(
             "mkdir /run/old; UNDERSTUDY_NODE=b setsid -f {} > /dev/null 2>&1
@@ -104,11 +112,11 @@ fn an_instance_that_cannot_be_stopped_prevents_the_promotion() {
         );
         secondary.host.run(["sh", "-c", &by_hand]);
 
-        primary.operate(["swap", MODULE, "--no-wait"]);
+        primary.run_cli(["swap", MODULE, "--no-wait"]);
         let cause = format!("a process that listens on port {PORT}) and could not be stopped");
-        let is_logged = || secondary.operate(["log", MODULE]).contains(&cause);
-        assert!(wait_for(WORK, || is_logged().then_some(())).is_some());
-        let codes = secondary.codes();
+        let is_logged = || secondary.run_cli(["log", MODULE]).contains(&cause);
+        assert!(wait_for(WORK_TIMEOUT, || is_logged().then_some(())).is_some());
+        let codes = secondary.reason_codes();
         assert!(!codes.contains(&"starting_application".to_owned()));
     });
 }
@@ -121,6 +129,6 @@ fn site_with_private_run(lab: &Arc<Lab>, data: &Path) -> Site {
 
 fn wait_served(host: &Host, expected: &str) {
     let served = || fs::read_to_string(host.view(Path::new("/run/served"))).unwrap_or_default();
-    let found = wait_for(WORK, || (served() == expected).then_some(()));
+    let found = wait_for(WORK_TIMEOUT, || (served() == expected).then_some(()));
     assert!(found.is_some(), "serves `{}`, not `{expected}`", served());
 }

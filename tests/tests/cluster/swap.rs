@@ -1,32 +1,32 @@
-//! Planned switchover under load, there and back.
+//! Planned switchover under load, in both directions.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 fn swap_under_load(name: &'static str, setup: Setup) {
-    scenario(name, LIMIT, move |lab| {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let transport = setup.transport.unwrap_or("io_uring");
         let site = Site::in_sync(lab, setup);
-        let (clients, watch) = (site.clients(name), site.watch());
-        clients.wait_by("a", 300, WORK);
-        // From the node that does not lead: it goes where it belongs.
-        site.nodes[1].order("swap", json!({}));
-        clients.wait_by("b", 300, WORK);
+        let (clients, vip_monitor) = (site.clients(name), site.watch());
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+        // The request is sent to the secondary, which forwards it to the primary.
+        site.nodes[1].module_request("swap", json!({}));
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         site.wait_roles(1);
-        site.nodes[1].order("swap", json!({}));
-        clients.wait_by("a", 300, WORK);
+        site.nodes[1].module_request("swap", json!({}));
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         site.wait_roles(0);
-        site.nodes[0].wait("reporting both transports", WORK, |module| {
+        site.nodes[0].wait_for_status("reporting both transports", WORK_TIMEOUT, |module| {
             (0..2).all(|node| module["nodes"][node]["transport"]["name"] == transport)
         });
-        let status = site.nodes[0].operate(["status"]);
+        let status = site.nodes[0].run_cli(["status"]);
         assert!(
             status.contains(&format!("transport {transport}\n")),
             "{status}"
         );
-        site.judge(0, clients, Some(watch));
+        site.finish_and_check(0, clients, Some(vip_monitor));
     });
 }
 
@@ -46,13 +46,13 @@ fn swap_over_plain_sockets_loses_nothing() {
     );
 }
 
-/// In the middle of an upgrade.
+/// The nodes run different protocol versions, as during a rolling upgrade.
 #[test]
-fn onto_a_node_of_the_last_version_and_back() {
+fn swap_works_with_previous_protocol_version() {
     swap_under_load(
         "c-swap-older",
         Setup {
-            older: Some(1),
+            old_protocol_node: Some(1),
             ..Setup::default()
         },
     );

@@ -1,25 +1,28 @@
-//! A swap onto a node on which the application cannot start: it comes back to the node that it left as soon as that is in sync,
-//! once, and the operator hears why. With what was wrong put right, the next swap goes through.
+//! A switchover to a node on which the application cannot start. The module returns to the original
+//! node once, as soon as that node is in sync, and the operator is given the reason. After the
+//! cause is fixed, the next switchover succeeds.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::net::TcpListener;
-use tests::cluster::client::enter;
+use tests::cluster::client::enter_namespace;
 use tests::cluster::{PORT, Setup, Site};
 use tests::lab::scenario;
 
-/// The application's port is taken on the host with this first process, until this is dropped.
-fn take_port(first_process: i32) -> TcpListener {
-    let taking = std::thread::spawn(move || {
-        enter(&format!("/proc/{first_process}/ns/net")).expect("enter the host's network");
-        TcpListener::bind(("0.0.0.0", PORT)).expect("take the port")
+/// Occupies the application's port on the host whose init process is `init_pid`, until the listener
+/// is dropped.
+fn occupy_port(init_pid: i32) -> TcpListener {
+    let binder = std::thread::spawn(move || {
+        enter_namespace(&format!("/proc/{init_pid}/ns/net"))
+            .expect("enter the host's network namespace");
+        TcpListener::bind(("0.0.0.0", PORT)).expect("bind the port")
     });
-    taking.join().expect("taking a port does not panic")
+    binder.join().expect("binding thread did not panic")
 }
 
 #[test]
-fn the_application_comes_back() {
-    scenario("c-swap-fails", LIMIT, |lab| {
+fn failed_switchover_returns_to_original_node() {
+    scenario("c-swap-fails", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(
             lab,
             Setup {
@@ -27,38 +30,39 @@ fn the_application_comes_back() {
                 ..Setup::default()
             },
         );
-        let (clients, watch) = (site.clients("c-swap-fails"), site.watch());
-        clients.wait_by("a", 300, WORK);
+        let (clients, vip_monitor) = (site.clients("c-swap-fails"), site.watch());
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let [a, b] = &site.nodes;
-        let port = take_port(b.host.first_process());
-        let (code, told) = a.try_operate(["swap", tests::cluster::MODULE]);
-        assert_eq!(code, Some(1), "{told}");
+        let port = occupy_port(b.host.init_pid());
+        let (code, output) = a.try_run_cli(["swap", tests::cluster::MODULE]);
+        assert_eq!(code, Some(1), "{output}");
         assert!(
-            told.contains("failed too often") && told.contains("runs here again"),
-            "{told}"
+            output.contains("failed too often")
+                && output.contains("running on the original node again"),
+            "{output}"
         );
-        a.wait_phase("Prim", WORK);
-        b.wait_phase("Second", WORK);
-        clients.wait_by("a", 300, WORK);
-        let codes = b.codes();
-        let once = |code: &str| codes.iter().filter(|one| *one == code).count();
+        a.wait_phase("Prim", WORK_TIMEOUT);
+        b.wait_phase("Second", WORK_TIMEOUT);
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+        let codes = b.reason_codes();
+        let count = |code: &str| codes.iter().filter(|logged| *logged == code).count();
         assert_eq!(
             (
-                once("start_failed"),
-                once("returning"),
-                once("handing_back")
+                count("start_failed"),
+                count("returning"),
+                count("handing_back")
             ),
             (1, 1, 1),
             "{codes:?}"
         );
-        // It failed there too often: nobody would give it to that node now.
-        assert_eq!(a.shown()["can_fail_over"]["now"], false);
+        // The application failed too often on `b`, so `b` is not a failover target now.
+        assert_eq!(a.module_status()["can_fail_over"]["now"], false);
         drop(port);
-        b.order_here("reset");
+        b.local_module_request("reset");
         site.wait_roles(0);
-        a.order("swap", json!({}));
-        clients.wait_by("b", 300, WORK);
+        a.module_request("swap", json!({}));
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         site.wait_roles(1);
-        site.judge(1, clients, Some(watch));
+        site.finish_and_check(1, clients, Some(vip_monitor));
     });
 }

@@ -1,39 +1,39 @@
-//! The primary is isolated from the other node and from the address that breaks the tie: it acknowledges nothing and stops, and
-//! the other node, which is answered, takes over.
+//! The primary is isolated from its peer and from the tiebreaker address. It acknowledges nothing
+//! and stops. The other node, which reaches the tiebreaker, takes over.
 
-use crate::{LIMIT, WORK};
-use tests::cluster::site::SOON;
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
 use tests::lab::scenario;
 
 #[test]
-fn the_isolated_node_stops() {
-    scenario("c-tiebreaker", LIMIT, |lab| {
+fn primary_isolated_from_tiebreaker_stops() {
+    scenario("c-tiebreaker", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             tiebreaker: true,
             times: "hold = \"4s\"",
             ..Setup::default()
         };
         let site = Site::in_sync(lab, setup);
-        let (clients, watch) = (site.clients("c-tiebreaker"), site.watch());
-        clients.wait_by("a", 300, WORK);
-        // Nobody sees its address until it has given that up.
-        watch.excuse(0);
-        site.plug(0, false);
-        clients.wait_by("b", 300, WORK);
+        let (clients, vip_monitor) = (site.clients("c-tiebreaker"), site.watch());
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+        // While `a` is isolated, no client can reach the virtual address that it still holds.
+        vip_monitor.exclude(0);
+        site.set_links_up(0, false);
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         let a = &site.nodes[0];
-        a.wait("serving nothing", SOON, |shown| {
-            shown["state"] == "WAIT" && a.application().is_none()
+        a.wait_for_status("no longer serving", REACTION_TIMEOUT, |status| {
+            status["state"] == "WAIT" && a.application_pid().is_none()
         });
         assert!(
-            a.codes().contains(&"held_too_long".to_owned()),
+            a.reason_codes().contains(&"held_too_long".to_owned()),
             "{:?}",
-            a.codes()
+            a.reason_codes()
         );
-        watch.back(0, a.host.first_process());
-        site.plug(0, true);
+        vip_monitor.include(0, a.host.init_pid());
+        site.set_links_up(0, true);
         site.wait_roles(1);
-        clients.wait_by("b", 200, WORK);
-        site.judge(1, clients, Some(watch));
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
+        site.finish_and_check(1, clients, Some(vip_monitor));
     });
 }

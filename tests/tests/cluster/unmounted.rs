@@ -1,38 +1,39 @@
-//! Somebody unmounts what a module replicates, on both nodes, while it serves. It goes on, says so, and fails over as ever.
+//! The replicated directory is unmounted manually on both nodes while the module is serving. The
+//! mounts are restored, the event is logged, and a switchover still works.
 
-use crate::{LIMIT, WORK};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
-use tests::cluster::site::SOON;
+use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
 use tests::engine::wait_for;
 use tests::lab::scenario;
 
 #[test]
-fn it_is_put_back_and_told() {
-    scenario("c-unmounted", LIMIT, |lab| {
+fn removed_mount_is_restored_and_logged() {
+    scenario("c-unmounted", SCENARIO_TIMEOUT, |lab| {
         let site = Site::in_sync(lab, Setup::default());
-        let (clients, watch) = (site.clients("c-unmounted"), site.watch());
-        clients.wait_by("a", 100, WORK);
+        let (clients, vip_monitor) = (site.clients("c-unmounted"), site.watch());
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         for node in &site.nodes {
             node.host
-                .run(["umount", "-l", node.data[0].to_str().expect("a plain path")]);
-            let told = || {
-                node.codes()
+                .run(["umount", "-l", node.data[0].to_str().expect("UTF-8 path")]);
+            let is_logged = || {
+                node.reason_codes()
                     .iter()
                     .any(|code| code == "mount_put_back")
                     .then_some(())
             };
             assert!(
-                wait_for(SOON, told).is_some(),
+                wait_for(REACTION_TIMEOUT, is_logged).is_some(),
                 "{}: {:?}",
                 node.name,
-                node.codes()
+                node.reason_codes()
             );
         }
-        clients.wait_by("a", 200, WORK);
-        site.nodes[0].order("swap", json!({}));
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        site.nodes[0].module_request("swap", json!({}));
         site.wait_roles(1);
-        clients.wait_by("b", 200, WORK);
-        site.judge(1, clients, Some(watch));
+        clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
+        site.finish_and_check(1, clients, Some(vip_monitor));
     });
 }

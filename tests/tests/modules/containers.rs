@@ -1,13 +1,13 @@
-//! podman, the real engine, with an image made of this machine's own shell.
+//! Tests the `podman` template against real podman, with an image built from this machine's shell.
 
 use crate::LIMIT;
-use crate::rig::{Rig, directory, word};
-use crate::siege::Siege;
+use crate::attacker::Attacker;
+use crate::rig::{Rig, create_owned_dir, path_arg};
 use tests::engine::wait_for;
 use tests::lab::scenario;
 
-/// Packs a shell with the libraries it needs and makes an image of it.
-const IMAGE: &str = r#"set -e
+/// A script that builds an image from a shell and its libraries.
+const BUILD_IMAGE: &str = r#"set -e
 root=$1
 for program in /bin/sh /bin/sleep /bin/cat; do
     for file in $program $(ldd "$program" | grep -o '/[^ ]*'); do
@@ -19,34 +19,35 @@ mkdir -p "$root/data" "$root/proc" "$root/dev" "$root/sys" "$root/etc"
 tar -C "$root" -c . | podman import -q - understudy-test:1 > /dev/null
 "#;
 
-/// Appends a line at each start, so that the replicated directory shows what ran.
+/// The test application. It appends a line at every start, so that the replicated directory shows
+/// how often it ran.
 const APPLICATION: &str =
     "echo started >> /data/log\ntrap 'exit 0' TERM\nwhile :; do sleep 0.1; done\n";
 
 #[test]
-fn a_podman_container_lives_and_dies() {
+fn podman_container_starts_is_checked_and_stops() {
     scenario("module-podman", LIMIT, |lab| {
         let host = lab.host("a");
         let (data, storage, root) = (
-            directory(&host, "data", "root"),
-            directory(&host, "storage", "root"),
+            create_owned_dir(&host, "data", "root"),
+            create_owned_dir(&host, "storage", "root"),
             host.dir.join("root"),
         );
         let mut rig = Rig::new(&host, "podman");
-        // Storage of its own. Control groups as a machine with the newer kind has them.
+        // Use private storage and cgroup v2.
         host.run([
             "sh",
             "-c",
             "mkdir -p /var/lib/containers && mount --bind \"$1\" /var/lib/containers",
             "-",
-            word(&storage),
+            path_arg(&storage),
         ]);
         host.run([
             "sh",
             "-c",
             "umount -l /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup",
         ]);
-        host.run(["sh", "-c", IMAGE, "-", word(&root)]);
+        host.run(["sh", "-c", BUILD_IMAGE, "-", path_arg(&root)]);
         std::fs::write(data.join("application"), APPLICATION).unwrap();
         let limits =
             "--ulimit nofile=1024:1024 --ulimit nproc=1000:1000 --cgroups=disabled --network=none";
@@ -59,27 +60,33 @@ fn a_podman_container_lives_and_dies() {
         rig.set("CONTAINER_COMMAND", "/bin/sh /data/application");
         rig.set("CHECK_COMMAND", "/bin/cat /data/log");
         rig.set("CHECK_SECONDS", "20");
-        rig.replicated(&[&data]);
-        rig.call("check-container").must_fail().saying("missing");
+        rig.set_replicated(&[&data]);
+        rig.call("check-container")
+            .assert_failure()
+            .assert_contains("missing");
         rig.call("start")
-            .must_fail()
-            .saying("image understudy-test:2 is not on this node")
-            .saying("both nodes need the same one");
+            .assert_failure()
+            .assert_contains("image understudy-test:2 is not on this node")
+            .assert_contains("both nodes need the same one");
         rig.set("IMAGE", "understudy-test:1");
         rig.call("start")
-            .must()
-            .saying("is ready")
-            .silent_about("WARNING");
-        rig.call("check-container").must();
+            .assert_success()
+            .assert_contains("is ready")
+            .assert_lacks("WARNING");
+        rig.call("check-container").assert_success();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("already running");
-        rig.call("stop").must();
+        rig.call("start")
+            .assert_success()
+            .assert_contains("already running");
+        rig.call("stop").assert_success();
         rig.assert_probe_finds(false);
-        rig.must_not_run("sleep");
-        rig.call("stop").must().saying("there is no container");
-        rig.call("start").must();
-        // Its check is content with the line of the first start.
-        let noted = || {
+        rig.assert_not_running("sleep");
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("there is no container");
+        rig.call("start").assert_success();
+        // The check already passes with the line from the first start, so wait for the second line.
+        let has_restarted = || {
             (std::fs::read_to_string(data.join("log"))
                 .unwrap()
                 .lines()
@@ -87,35 +94,36 @@ fn a_podman_container_lives_and_dies() {
                 > 1)
             .then_some(())
         };
-        wait_for(crate::PATIENCE, noted).expect("the application runs again");
-        rig.force().must();
-        rig.must_not_run("sleep");
+        wait_for(crate::WAIT_TIMEOUT, has_restarted).expect("the application runs again");
+        rig.force_stop().assert_success();
+        rig.assert_not_running("sleep");
         assert_eq!(
             std::fs::read_to_string(data.join("log")).unwrap(),
             "started\nstarted\n"
         );
-        rig.replicated(&[]);
+        rig.set_replicated(&[]);
         rig.call("start")
-            .must()
-            .saying("which is not replicated")
-            .saying(word(&data));
+            .assert_success()
+            .assert_contains("which is not replicated")
+            .assert_contains(path_arg(&data));
         rig.set("CHECK_COMMAND", "/bin/cat /data/nothing");
         rig.call("check-container")
-            .must_fail()
-            .saying("'/bin/cat /data/nothing' failed");
-        rig.force().must();
-        // What a container may write it may replace by a link, and the next one would have been given what that leads to.
+            .assert_failure()
+            .assert_contains("'/bin/cat /data/nothing' failed");
+        rig.force_stop().assert_success();
+        // A container can replace a writable path with a symlink. The next container must not be
+        // given the symlink's target as a volume.
         let options = format!("{limits} --volume {}/sub:/data", data.display());
         rig.set("CONTAINER_OPTIONS", &options);
-        rig.replicated(&[&data]);
-        let mut siege = Siege::lay(rig.host, "root", "podman");
-        std::os::unix::fs::symlink(&siege.folder, data.join("sub")).unwrap();
-        siege.must_have_failed(
+        rig.set_replicated(&[&data]);
+        let mut siege = Attacker::set_up(rig.host, "root", "podman");
+        std::os::unix::fs::symlink(&siege.protected_dir, data.join("sub")).unwrap();
+        siege.assert_attack_failed(
             &rig.call("start")
-                .must_fail()
-                .saying("is a link that leads out of")
+                .assert_failure()
+                .assert_contains("is a link that leads out of")
                 .text,
         );
-        rig.must_not_run("sleep");
+        rig.assert_not_running("sleep");
     });
 }

@@ -1,28 +1,28 @@
-//! Firebird, the real server.
+//! Tests the `firebird` template against the real server.
 
 use crate::LIMIT;
-use crate::rig::{Rig, word};
-use crate::siege::Siege;
+use crate::attacker::Attacker;
+use crate::rig::{Rig, path_arg};
 use std::fs;
 use std::path::Path;
 use tests::lab::scenario;
 
 const DATABASE: &str = "/var/lib/firebird/3.0/data/shop.fdb";
 
-/// A host with Firebird's directories of its own, as a fresh installation has them.
-fn story(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
+/// Runs `body` on a host with private copies of a fresh Firebird installation's directories.
+fn with_firebird(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
     scenario(name, LIMIT, |lab| {
         let host = lab.host("a");
         for dir in ["/var/lib/firebird", "/etc/firebird"] {
-            let own = host.dir.join(Path::new(dir).strip_prefix("/").unwrap());
-            fs::create_dir_all(own.parent().unwrap()).unwrap();
-            host.run(["cp", "-a", dir, word(&own)]);
-            host.run(["mount", "--bind", word(&own), dir]);
+            let private_copy = host.dir.join(Path::new(dir).strip_prefix("/").unwrap());
+            fs::create_dir_all(private_copy.parent().unwrap()).unwrap();
+            host.run(["cp", "-a", dir, path_arg(&private_copy)]);
+            host.run(["mount", "--bind", path_arg(&private_copy), dir]);
         }
         host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp"]);
         let mut rig = Rig::new(&host, "firebird");
-        // The user, and the database, are made through the files: no server is needed for it.
-        let make = format!(
+        // Create the user and the database in embedded mode, which needs no server.
+        let setup_script = format!(
             "set -e; printf \"CREATE OR ALTER USER sysdba PASSWORD 'secret';\\n\" | \
              isql-fb -q -user sysdba /var/lib/firebird/3.0/system/security3.fdb; \
              printf \"CREATE DATABASE '{DATABASE}'; CREATE TABLE t (n INT); COMMIT; INSERT INTO t VALUES (7); COMMIT;\\n\" | isql-fb -q -user sysdba; \
@@ -39,7 +39,7 @@ fn story(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
             "770",
             "/tmp/firebird",
         ]);
-        host.run(["sh", "-c", &make]);
+        host.run(["sh", "-c", &setup_script]);
         host.run([
             "chown",
             "-R",
@@ -48,7 +48,7 @@ fn story(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
             "/tmp/firebird",
         ]);
         rig.set("FB_DATABASES", DATABASE);
-        rig.replicated(&[
+        rig.set_replicated(&[
             Path::new("/var/lib/firebird/3.0/data"),
             Path::new("/var/lib/firebird/3.0/system"),
         ]);
@@ -57,69 +57,78 @@ fn story(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
 }
 
 fn sql(rig: &Rig<'_>, statement: &str) -> String {
-    let words = format!(
+    let script = format!(
         "printf 'SET HEADING OFF;\\n{statement};\\n' | isql-fb -q -bail -user sysdba -password secret localhost:{DATABASE}"
     );
-    rig.host.run(["sh", "-c", &words]).trim().to_owned()
+    rig.host.run(["sh", "-c", &script]).trim().to_owned()
 }
 
 #[test]
-fn starts_is_checked_is_forced_recovers_and_stops() {
-    story("module-firebird", |rig| {
-        rig.call("check-sql").must_fail().saying("is not running");
+fn recovers_after_forced_stop() {
+    with_firebird("module-firebird", |rig| {
+        rig.call("check-sql")
+            .assert_failure()
+            .assert_contains("is not running");
         rig.call("start")
-            .must()
-            .saying("Firebird is ready")
-            .silent_about("WARNING");
-        rig.call("check-sql").must();
+            .assert_success()
+            .assert_contains("Firebird is ready")
+            .assert_lacks("WARNING");
+        rig.call("check-sql").assert_success();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("already running");
+        rig.call("start")
+            .assert_success()
+            .assert_contains("already running");
         assert_eq!(sql(&rig, "SELECT n FROM t"), "7");
         sql(&rig, "INSERT INTO t VALUES (8); COMMIT");
-        rig.force().must();
+        rig.force_stop().assert_success();
         rig.assert_probe_finds(false);
-        rig.must_not_run("firebird");
-        rig.call("start").must();
+        rig.assert_not_running("firebird");
+        rig.call("start").assert_success();
         assert_eq!(sql(&rig, "SELECT MAX(n) FROM t"), "8");
-        rig.call("stop").must();
-        rig.must_not_run("firebird");
-        rig.call("stop").must().saying("is not running");
+        rig.call("stop").assert_success();
+        rig.assert_not_running("firebird");
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("is not running");
     });
 }
 
 #[test]
-fn a_server_that_hangs_fails_its_check_and_can_be_forced() {
-    story("module-firebird-hangs", |mut rig| {
+fn hung_server_fails_check_and_can_be_killed() {
+    with_firebird("module-firebird-hangs", |mut rig| {
         rig.set("CHECK_SECONDS", "1");
-        rig.call("start").must();
+        rig.call("start").assert_success();
         rig.signal("STOP", &rig.processes("firebird"));
-        rig.call("check-sql").must_fail().saying("did not respond");
-        rig.force().must();
-        rig.must_not_run("firebird");
+        rig.call("check-sql")
+            .assert_failure()
+            .assert_contains("did not respond");
+        rig.force_stop().assert_success();
+        rig.assert_not_running("firebird");
     });
 }
 
-/// Firebird 3 forgets a SIGTERM now and then, and the module was not stopped before its `stop_timeout`.
+/// Regression test: Firebird 3 occasionally ignores SIGTERM, so the module did not stop before its
+/// `stop_timeout`.
 #[test]
-fn a_stop_that_is_not_obeyed_ends_with_a_kill() {
-    story("module-firebird-deaf", |mut rig| {
+fn ignored_sigterm_escalates_to_sigkill() {
+    with_firebird("module-firebird-deaf", |mut rig| {
         rig.set("STOP_SECONDS", "1");
-        rig.call("start").must();
+        rig.call("start").assert_success();
         rig.signal("STOP", &rig.processes("firebird"));
         rig.call("stop")
-            .must()
-            .saying("has not exited 1 s after SIGTERM")
-            .saying("Firebird has stopped");
-        rig.must_not_run("firebird");
-        rig.call("start").must();
+            .assert_success()
+            .assert_contains("has not exited 1 s after SIGTERM")
+            .assert_contains("Firebird has stopped");
+        rig.assert_not_running("firebird");
+        rig.call("start").assert_success();
         assert_eq!(sql(&rig, "SELECT n FROM t"), "7");
-        rig.force().must();
+        rig.force_stop().assert_success();
     });
 }
 
 #[test]
-fn dangerous_settings_and_other_places_are_reported() {
-    story("module-firebird-dangerous", |mut rig| {
+fn reports_dangerous_settings_and_unreplicated_paths() {
+    with_firebird("module-firebird-dangerous", |mut rig| {
         rig.host
             .run(["gfix", "-write", "async", "-user", "sysdba", DATABASE]);
         let aliases = "/etc/firebird/3.0/databases.conf";
@@ -128,40 +137,42 @@ fn dangerous_settings_and_other_places_are_reported() {
             "-c",
             &format!("echo 'other = /srv/other/other.fdb' >> {aliases}"),
         ]);
-        let said = rig.call("start").must();
-        said.saying("DANGEROUS SETTING forced writes")
-            .saying("gfix -write sync")
-            .saying("is in /srv/other, which is not replicated");
-        rig.call("stop").must();
+        let output = rig.call("start").assert_success();
+        output
+            .assert_contains("DANGEROUS SETTING forced writes")
+            .assert_contains("gfix -write sync")
+            .assert_contains("is in /srv/other, which is not replicated");
+        rig.call("stop").assert_success();
         rig.set("STRICT", "yes");
-        rig.call("start").must_fail();
-        rig.must_not_run("firebird");
+        rig.call("start").assert_failure();
+        rig.assert_not_running("firebird");
     });
 }
 
-/// Any process called `firebird`, of any user, kept the module from starting for good; so did a folder in /tmp.
+/// Regression test: any user's process named `firebird`, or a directory planted in /tmp, prevented
+/// the module from starting.
 #[test]
-fn nobody_else_is_in_its_way() {
-    story("module-firebird-siege", |mut rig| {
+fn other_users_cannot_block_the_start() {
+    with_firebird("module-firebird-siege", |mut rig| {
         let log = rig.host.dir.join("firebird.log");
         std::os::unix::fs::symlink(rig.host.dir.join("secret"), &log).unwrap();
-        rig.set("FB_LOG", word(&log));
+        rig.set("FB_LOG", path_arg(&log));
         rig.set("PROGRESS", "0");
-        let mut siege = Siege::lay(rig.host, "firebird", "firebird");
+        let mut siege = Attacker::set_up(rig.host, "firebird", "firebird");
         let run = format!(
             "echo 'touch {}/made' >> /etc/firebird/3.0/SYSDBA.password",
-            siege.folder.display()
+            siege.protected_dir.display()
         );
         rig.host.run(["sh", "-c", &run]);
         rig.host.run(["rm", "-rf", "/tmp/firebird"]);
-        siege.plant_as_stranger("ln -s \"$ROOTS\" /tmp/firebird");
-        siege.plant_notes();
-        siege.must_have_failed(&rig.call("start").must().text);
-        rig.call("check-sql").must();
-        siege.must_have_failed(&rig.call("stop").must().text);
+        siege.plant_as_other_user("ln -s \"$ROOTS\" /tmp/firebird");
+        siege.plant_state_files();
+        siege.assert_attack_failed(&rig.call("start").assert_success().text);
+        rig.call("check-sql").assert_success();
+        siege.assert_attack_failed(&rig.call("stop").assert_success().text);
         rig.host.run(["rm", "-rf", "/tmp/firebird"]);
-        siege.plant_as_stranger("mkdir -m 777 /tmp/firebird; ln -s \"$ROOTS\" /tmp/firebird/x");
-        siege.must_have_failed(&rig.call("start").must().text);
-        siege.must_have_failed(&rig.force().must().text);
+        siege.plant_as_other_user("mkdir -m 777 /tmp/firebird; ln -s \"$ROOTS\" /tmp/firebird/x");
+        siege.assert_attack_failed(&rig.call("start").assert_success().text);
+        siege.assert_attack_failed(&rig.force_stop().assert_success().text);
     });
 }

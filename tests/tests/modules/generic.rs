@@ -1,13 +1,15 @@
-//! Any application: as a command, and as a unit of systemd (a stand-in of systemctl keeps the units).
+//! Tests the generic templates, with the application given as a command or as a systemd unit. A
+//! fake `systemctl` manages the units.
 
 use crate::LIMIT;
-use crate::rig::{Rig, directory, word};
-use crate::siege::Siege;
+use crate::attacker::Attacker;
+use crate::rig::{Rig, create_owned_dir, path_arg};
 use std::fs;
 use tests::engine::wait_for;
 use tests::lab::scenario;
 
-/// `systemctl` as far as the scripts use it. A unit is a program in `units/`; its PID is in `pids/`.
+/// A fake `systemctl` with the subcommands that the scripts use. A unit is a program in `units/`,
+/// and its PID is stored in `pids/`.
 pub const SYSTEMCTL: &str = r#"
 verb=$1
 shift
@@ -32,136 +34,146 @@ case $verb in
 esac
 "#;
 
-/// Lets systemd run on the host, as far as the scripts see.
-pub fn boot_systemd(rig: &Rig<'_>, units: &[(&str, &str)]) {
+/// Makes systemd appear to the scripts to be running on the host, with the given units enabled.
+pub fn fake_systemd(rig: &Rig<'_>, units: &[(&str, &str)]) {
     rig.host.run(["mkdir", "-p", "/run/systemd/system"]);
-    rig.stand_in("systemctl", SYSTEMCTL);
-    fs::create_dir_all(rig.state().join("enabled")).unwrap();
+    rig.install_stub("systemctl", SYSTEMCTL);
+    fs::create_dir_all(rig.stub_state_dir().join("enabled")).unwrap();
     for (name, script) in units {
-        rig.program(&rig.state().join("units").join(name), script);
-        fs::write(rig.state().join("enabled").join(name), "").unwrap();
+        rig.write_stub(&rig.stub_state_dir().join("units").join(name), script);
+        fs::write(rig.stub_state_dir().join("enabled").join(name), "").unwrap();
     }
 }
 
-fn story(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
+fn with_template(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
     scenario(name, LIMIT, move |lab| {
         let host = lab.host("a");
-        host.run(["chmod", "755", word(&host.dir)]);
+        host.run(["chmod", "755", path_arg(&host.dir)]);
         body(Rig::new(&host, template));
     });
 }
 
 #[test]
-fn a_command_lives_and_dies() {
+fn command_starts_is_checked_and_stops() {
     for template in ["mirror", "farm", "service"] {
-        story(&format!("module-{template}"), template, |mut rig| {
+        with_template(&format!("module-{template}"), template, |mut rig| {
             let stale = rig.host.dir.join("stale.pid");
             fs::write(&stale, "1").unwrap();
             rig.set("APP_COMMAND", "sh -c 'sleep 600 & exec sleep 601'");
             rig.set("APP_USER", "nobody");
-            rig.set("APP_CLEAR", word(&stale));
+            rig.set("APP_CLEAR", path_arg(&stale));
             rig.call("check-running")
-                .must_fail()
-                .saying("is not running");
-            rig.call("start").must();
+                .assert_failure()
+                .assert_contains("is not running");
+            rig.call("start").assert_success();
             assert!(!stale.exists());
-            rig.call("check-running").must();
-            rig.call("start").must().saying("already running");
-            rig.call("stop").must();
-            rig.must_not_run("sleep");
-            rig.call("stop").must().saying("is not running");
-            // One that does not listen, and has children faster than one look can count them: once a child that was born
-            // behind the look outlived the forced stop.
+            rig.call("check-running").assert_success();
+            rig.call("start")
+                .assert_success()
+                .assert_contains("already running");
+            rig.call("stop").assert_success();
+            rig.assert_not_running("sleep");
+            rig.call("stop")
+                .assert_success()
+                .assert_contains("is not running");
+            // An application that ignores SIGTERM and forks faster than one scan can find its
+            // children. Regression test: a child forked after the scan survived the forced stop.
             rig.set(
                 "APP_COMMAND",
                 "sh -c 'trap \"\" TERM; while :; do sleep 60 & sleep 0.01; done'",
             );
-            rig.call("start").must();
-            rig.force().must();
-            rig.must_not_run("sleep");
+            rig.call("start").assert_success();
+            rig.force_stop().assert_success();
+            rig.assert_not_running("sleep");
         });
     }
 }
 
 #[test]
-fn a_command_that_ends_at_once_is_no_start() {
-    story("module-mirror-ends", "mirror", |mut rig| {
+fn immediate_exit_fails_start_or_check() {
+    with_template("module-mirror-ends", "mirror", |mut rig| {
         rig.set("APP_COMMAND", "sh -c 'echo out of luck; sleep 0.3; exit 3'");
-        // It may be seen alive before it ends; the check says the truth then.
-        if !rig.call("start").good {
+        // `start` may succeed if it sees the process before it exits. The check must then fail.
+        if !rig.call("start").success {
             return;
         }
-        let gone = wait_for(crate::PATIENCE, || {
-            (!rig.call("check-running").good).then_some(())
+        let check_failed = wait_for(crate::WAIT_TIMEOUT, || {
+            (!rig.call("check-running").success).then_some(())
         });
-        assert!(gone.is_some(), "the check does not see that it ended");
+        assert!(
+            check_failed.is_some(),
+            "the check did not detect that the command exited"
+        );
     });
 }
 
 #[test]
-fn nothing_to_start_is_an_error() {
-    story("module-mirror-nothing", "mirror", |mut rig| {
+fn missing_command_or_user_fails_start() {
+    with_template("module-mirror-nothing", "mirror", |mut rig| {
         rig.call("start")
-            .must_fail()
-            .saying("APP_UNIT")
-            .saying("APP_COMMAND");
+            .assert_failure()
+            .assert_contains("APP_UNIT")
+            .assert_contains("APP_COMMAND");
         rig.set("APP_COMMAND", "sleep 600");
         rig.set("APP_USER", "nobody-of-this-name");
         rig.call("start")
-            .must_fail()
-            .saying("there is no user 'nobody-of-this-name'");
+            .assert_failure()
+            .assert_contains("there is no user 'nobody-of-this-name'");
     });
 }
 
 #[test]
 fn a_unit_is_disabled_started_stopped_and_killed() {
-    story("module-mirror-unit", "mirror", |mut rig| {
+    with_template("module-mirror-unit", "mirror", |mut rig| {
         rig.set("APP_UNIT", "thing.service");
         rig.call("start")
-            .must_fail()
-            .saying("systemd is not running");
-        boot_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
+            .assert_failure()
+            .assert_contains("systemd is not running");
+        fake_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
         rig.set("APP_UNIT", "other.service");
         rig.call("start")
-            .must_fail()
-            .saying("systemd unit 'other.service' was not found");
+            .assert_failure()
+            .assert_contains("systemd unit 'other.service' was not found");
         rig.set("APP_UNIT", "thing.service");
         rig.call("start")
-            .must()
-            .saying("disabled thing.service")
-            .saying("to undo: systemctl enable thing.service");
-        rig.must_run("sleep");
-        rig.assert_probe_finds(true).saying("unit thing.service");
-        rig.call("check-running").must();
+            .assert_success()
+            .assert_contains("disabled thing.service")
+            .assert_contains("to undo: systemctl enable thing.service");
+        rig.assert_running("sleep");
+        rig.assert_probe_finds(true)
+            .assert_contains("unit thing.service");
+        rig.call("check-running").assert_success();
         rig.call("start")
-            .must()
-            .saying("already running")
-            .silent_about("disabled");
-        rig.call("stop").must();
-        rig.must_not_run("sleep");
-        rig.assert_probe_finds(false).saying("unit thing.service");
-        rig.call("start").must();
-        rig.calls();
-        rig.force().must();
-        rig.must_not_run("sleep");
-        let calls = rig.calls();
+            .assert_success()
+            .assert_contains("already running")
+            .assert_lacks("disabled");
+        rig.call("stop").assert_success();
+        rig.assert_not_running("sleep");
+        rig.assert_probe_finds(false)
+            .assert_contains("unit thing.service");
+        rig.call("start").assert_success();
+        rig.take_calls();
+        rig.force_stop().assert_success();
+        rig.assert_not_running("sleep");
+        let calls = rig.take_calls();
         assert!(
             calls.contains("systemctl kill --signal=KILL thing.service"),
             "{calls}"
         );
         assert!(
             calls.contains("systemctl stop --no-block thing.service"),
-            "systemd would start it again: {calls}"
+            "without a stop, systemd would restart the unit: {calls}"
         );
     });
 }
 
-/// A unit is "active" long before it listens, and its port was looked at meanwhile: a server that starts slowly was restarted for ever.
+/// Regression test: a unit is "active" long before it listens. Its port was checked in between, so
+/// a slowly starting server was restarted endlessly.
 #[test]
-fn a_unit_has_started_when_it_listens_and_goes_with_its_socket() {
-    story("module-mirror-port", "mirror", |mut rig| {
+fn unit_start_waits_for_port_and_manages_socket() {
+    with_template("module-mirror-port", "mirror", |mut rig| {
         let slow = "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";
-        boot_systemd(
+        fake_systemd(
             &rig,
             &[
                 ("thing.service", slow),
@@ -176,28 +188,28 @@ fn a_unit_has_started_when_it_listens_and_goes_with_its_socket() {
             rig.set(name, value);
         }
         rig.call("start")
-            .must()
-            .saying("disabled thing.service")
-            .saying("disabled thing.socket");
+            .assert_success()
+            .assert_contains("disabled thing.service")
+            .assert_contains("disabled thing.socket");
         rig.host
             .run(["grep", "-q", ":1F90 00000000:0000 0A", "/proc/net/tcp"]);
-        rig.must_run("sleep");
-        rig.call("stop").must();
-        rig.must_not_run("perl");
-        rig.must_not_run("sleep");
+        rig.assert_running("sleep");
+        rig.call("stop").assert_success();
+        rig.assert_not_running("perl");
+        rig.assert_not_running("sleep");
     });
 }
 
 #[test]
-fn every_script_is_understood_by_sh() {
+fn every_script_has_valid_sh_syntax() {
     let modules = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../modules");
-    let mut read = 0;
-    for folder in fs::read_dir(modules)
+    let mut checked = 0;
+    for template_dir in fs::read_dir(modules)
         .unwrap()
         .flatten()
         .filter(|entry| entry.path().is_dir())
     {
-        for file in fs::read_dir(folder.path())
+        for file in fs::read_dir(template_dir.path())
             .unwrap()
             .flatten()
             .map(|entry| entry.path())
@@ -219,34 +231,50 @@ fn every_script_is_understood_by_sh() {
                 file.display(),
                 String::from_utf8_lossy(&output.stderr)
             );
-            read += 1;
+            checked += 1;
         }
     }
-    assert!(read > 45, "only {read} scripts");
+    assert!(checked > 45, "only {checked} scripts");
 }
 
-/// What is cleared before a start lies where the application's user may put links; and the name of anybody's process, with a
-/// line end in it, was too much for the scripts: they found nothing to stop.
+/// The paths cleared before a start are in a directory where the application's user can plant
+/// symlinks. Also a regression test: a newline in the name of any process made the scripts find
+/// nothing to stop.
 #[test]
-fn links_and_names_of_others_do_no_harm() {
+fn hostile_symlinks_and_process_names_are_harmless() {
     for template in ["mirror", "farm", "service"] {
-        story(&format!("module-{template}-siege"), template, |mut rig| {
-            let data = directory(rig.host, "data", "nobody");
+        with_template(&format!("module-{template}-siege"), template, |mut rig| {
+            let data = create_owned_dir(rig.host, "data", "nobody");
             rig.set("APP_COMMAND", "sleep 601");
             rig.set("APP_USER", "nobody");
             rig.set("APP_CLEAR", &format!("{0}/cache/* {0}/old", data.display()));
-            let mut siege = Siege::lay(rig.host, "nobody", "sleep");
-            siege.plant_notes();
+            let mut siege = Attacker::set_up(rig.host, "nobody", "sleep");
+            siege.plant_state_files();
             siege.plant(&format!(
                 "cd {}; ln -s \"$ROOTS\" cache; mkdir old; ln -s \"$ROOTS\" old/x",
                 data.display()
             ));
-            siege.must_have_failed(&rig.call("start").must().saying("a link leads to").text);
+            siege.assert_attack_failed(
+                &rig.call("start")
+                    .assert_success()
+                    .assert_contains("a link leads to")
+                    .text,
+            );
             assert!(!data.join("old").exists());
-            rig.call("check-running").must();
-            siege.must_have_failed(&rig.call("stop").must().saying("has stopped").text);
-            rig.call("start").must();
-            siege.must_have_failed(&rig.force().must().saying("has stopped").text);
+            rig.call("check-running").assert_success();
+            siege.assert_attack_failed(
+                &rig.call("stop")
+                    .assert_success()
+                    .assert_contains("has stopped")
+                    .text,
+            );
+            rig.call("start").assert_success();
+            siege.assert_attack_failed(
+                &rig.force_stop()
+                    .assert_success()
+                    .assert_contains("has stopped")
+                    .text,
+            );
         });
     }
 }

@@ -1,52 +1,56 @@
-//! A virtual machine: the real QEMU with a guest of 512 bytes.
+//! Tests the `kvm` template against real QEMU, with a 512-byte guest.
 
 use crate::LIMIT;
-use crate::rig::{Rig, directory, word};
-use crate::siege::Siege;
+use crate::attacker::Attacker;
+use crate::rig::{Rig, create_owned_dir, path_arg};
 use std::fs;
 use std::path::Path;
 use tests::engine::wait_for;
 use tests::lab::scenario;
 use tests::machines::GUESTS;
 
-/// A boot sector that adds one to the first byte of the disk's second sector through the BIOS, then waits for the power
-/// button (bit 8 of the ACPI event register at 0x600) and switches the machine off (0x2000 into the register at 0x604).
-const GUEST: &[u8] = &[
+/// A boot sector that increments the first byte of the disk's second sector through the BIOS. It
+/// then waits for the power button (bit 8 of the ACPI event register at 0x600) and powers off
+/// (0x2000 to the register at 0x604).
+const BOOT_SECTOR: &[u8] = &[
     0x31, 0xc0, 0x8e, 0xd8, 0x8e, 0xc0, // ax = ds = es = 0
     0xb8, 0x01, 0x02, 0xbb, 0x00, 0x7e, 0xb9, 0x02, 0x00, 0xb6, 0x00, 0xcd,
     0x13, // read sector 2 to 0x7e00
-    0xfe, 0x06, 0x00, 0x7e, // add one
-    0xb8, 0x01, 0x03, 0xbb, 0x00, 0x7e, 0xb9, 0x02, 0x00, 0xb6, 0x00, 0xcd, 0x13, // write it
-    0xba, 0x02, 0x06, 0xb8, 0x00, 0x01, 0xef, // let the power button set its bit
-    0xfb, 0xf4, // until the next interrupt
-    0xba, 0x00, 0x06, 0xed, 0xf6, 0xc4, 0x01, 0x74, 0xf5, // again, unless the bit is set
-    0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, 0xf4, 0xeb, 0xfd, // off
+    0xfe, 0x06, 0x00, 0x7e, // increment the first byte
+    0xb8, 0x01, 0x03, 0xbb, 0x00, 0x7e, 0xb9, 0x02, 0x00, 0xb6, 0x00, 0xcd,
+    0x13, // write it back
+    0xba, 0x02, 0x06, 0xb8, 0x00, 0x01, 0xef, // enable the power button event
+    0xfb, 0xf4, // halt until the next interrupt
+    0xba, 0x00, 0x06, 0xed, 0xf6, 0xc4, 0x01, 0x74, 0xf5, // repeat unless the bit is set
+    0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, 0xf4, 0xeb, 0xfd, // power off
 ];
 
-fn disk(path: &Path) {
+fn create_disk(path: &Path) {
     let mut bytes = vec![0; 1 << 20];
-    bytes[..GUEST.len()].copy_from_slice(GUEST);
+    bytes[..BOOT_SECTOR.len()].copy_from_slice(BOOT_SECTOR);
     bytes[510..512].copy_from_slice(&[0x55, 0xaa]);
     fs::write(path, bytes).unwrap();
 }
 
-/// How often the guest has booted, as its disk says.
-fn boots(disk: &Path) -> u8 {
+/// Returns the boot count that the guest has stored on its disk.
+fn boot_count(disk: &Path) -> u8 {
     fs::read(disk).unwrap()[512]
 }
 
 fn wait_boots(disk: &Path, number: u8) {
-    let seen = wait_for(crate::PATIENCE, || (boots(disk) == number).then_some(()));
+    let reached = wait_for(crate::WAIT_TIMEOUT, || {
+        (boot_count(disk) == number).then_some(())
+    });
     assert!(
-        seen.is_some(),
+        reached.is_some(),
         "the guest has booted {} times, not {number}",
-        boots(disk)
+        boot_count(disk)
     );
 }
 
-fn arguments(disk: &Path, more: &str) -> String {
+fn qemu_arguments(disk: &Path, drive_options: &str) -> String {
     let drive = format!(
-        "file={},format=raw,if=ide,cache=writeback{more}",
+        "file={},format=raw,if=ide,cache=writeback{drive_options}",
         disk.display()
     );
     format!(
@@ -55,7 +59,7 @@ fn arguments(disk: &Path, more: &str) -> String {
 }
 
 #[test]
-fn a_guest_lives_and_dies() {
+fn guest_starts_is_checked_and_stops() {
     if !GUESTS.should_run() {
         return;
     }
@@ -64,78 +68,84 @@ fn a_guest_lives_and_dies() {
         let images = host.dir.join("images");
         fs::create_dir(&images).unwrap();
         let (image, file) = (images.join("disk.raw"), images.join("qemu.arguments"));
-        disk(&image);
-        fs::write(&file, arguments(&image, "")).unwrap();
+        create_disk(&image);
+        fs::write(&file, qemu_arguments(&image, "")).unwrap();
         let mut rig = Rig::new(&host, "kvm");
         rig.set("KVM_GUEST", "tiny");
-        rig.set("KVM_ARGUMENTS", word(&file));
+        rig.set("KVM_ARGUMENTS", path_arg(&file));
         rig.set("CHECK_SECONDS", "20");
-        rig.replicated(&[&images]);
+        rig.set_replicated(&[&images]);
         rig.call("check-guest")
-            .must_fail()
-            .saying("guest tiny is off");
+            .assert_failure()
+            .assert_contains("guest tiny is off");
         rig.call("start")
-            .must()
-            .saying("is ready")
-            .silent_about("WARNING");
+            .assert_success()
+            .assert_contains("is ready")
+            .assert_lacks("WARNING");
         wait_boots(&image, 1);
-        rig.call("check-guest").must();
+        rig.call("check-guest").assert_success();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("already running");
-        // The power button: the guest switches itself off.
-        rig.call("stop").must().saying("guest tiny is off now");
+        rig.call("start")
+            .assert_success()
+            .assert_contains("already running");
+        // `stop` presses the power button, and the guest powers itself off.
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("guest tiny is off now");
         rig.assert_probe_finds(false);
-        rig.must_not_run("qemu-system-x86");
-        rig.call("start").must();
+        rig.assert_not_running("qemu-system-x86");
+        rig.call("start").assert_success();
         wait_boots(&image, 2);
         rig.set("CHECK_SECONDS", "1");
         rig.signal("STOP", &rig.processes("qemu-system-x86"));
-        rig.call("check-guest").must_fail().saying("unresponsive");
-        rig.force().must();
-        rig.must_not_run("qemu-system-x86");
+        rig.call("check-guest")
+            .assert_failure()
+            .assert_contains("unresponsive");
+        rig.force_stop().assert_success();
+        rig.assert_not_running("qemu-system-x86");
         rig.set("CHECK_SECONDS", "20");
         fs::write(
             &file,
-            arguments(&image, "").replace("cache=writeback", "cache=unsafe"),
+            qemu_arguments(&image, "").replace("cache=writeback", "cache=unsafe"),
         )
         .unwrap();
-        rig.replicated(&[]);
+        rig.set_replicated(&[]);
         rig.call("start")
-            .must()
-            .saying("DANGEROUS SETTING")
-            .saying("which is not replicated");
+            .assert_success()
+            .assert_contains("DANGEROUS SETTING")
+            .assert_contains("which is not replicated");
         wait_boots(&image, 3);
-        rig.force().must();
+        rig.force_stop().assert_success();
         rig.set("STRICT", "yes");
-        rig.call("start").must_fail();
-        rig.must_not_run("qemu-system-x86");
+        rig.call("start").assert_failure();
+        rig.assert_not_running("qemu-system-x86");
     });
 }
 
-/// What QEMU is told, and libvirt, they do as root.
+/// QEMU and libvirt act on their configuration as root, so it must not be writable by other users.
 #[test]
-fn what_others_may_write_does_not_decide_what_runs() {
+fn guest_definition_writable_by_others_is_refused() {
     if !GUESTS.should_run() {
         return;
     }
     scenario("module-kvm-siege", LIMIT, |lab| {
         let host = lab.host("a");
-        let images = directory(&host, "images", "nobody");
+        let images = create_owned_dir(&host, "images", "nobody");
         let (image, file) = (images.join("disk.raw"), images.join("guest"));
-        disk(&image);
-        fs::write(&file, arguments(&image, "")).unwrap();
+        create_disk(&image);
+        fs::write(&file, qemu_arguments(&image, "")).unwrap();
         let mut rig = Rig::new(&host, "kvm");
         rig.set("KVM_GUEST", "tiny");
-        rig.replicated(&[&images]);
-        rig.stand_in("virsh", "exit 1\n");
-        let mut siege = Siege::lay(rig.host, "nobody", "qemu-system-x86_64");
-        for way in ["KVM_ARGUMENTS", "KVM_XML"] {
-            rig.set(way, word(&file));
-            siege.plant_notes();
-            siege.must_have_failed(
+        rig.set_replicated(&[&images]);
+        rig.install_stub("virsh", "exit 1\n");
+        let mut siege = Attacker::set_up(rig.host, "nobody", "qemu-system-x86_64");
+        for variable in ["KVM_ARGUMENTS", "KVM_XML"] {
+            rig.set(variable, path_arg(&file));
+            siege.plant_state_files();
+            siege.assert_attack_failed(
                 &rig.call("start")
-                    .must_fail()
-                    .saying("controls commands that run as root")
+                    .assert_failure()
+                    .assert_contains("controls commands that run as root")
                     .text,
             );
         }

@@ -1,8 +1,10 @@
-//! The scripts of the ready modules, run against the real applications where Debian has them, and against stand-ins of
-//! their commands where it does not. What is started is looked for in the host afterwards, not in what scripts say.
+//! Tests the scripts of the module templates against the real applications where Debian packages
+//! them, and against fake commands otherwise. The tests verify the processes on the host instead of
+//! trusting the scripts' output.
 
-#![allow(clippy::unwrap_used)] // a panic is how a test fails
+#![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
+mod attacker;
 mod containers;
 mod firebird;
 mod generic;
@@ -11,13 +13,12 @@ mod mysql;
 mod postgresql;
 mod rig;
 mod samba;
-mod siege;
-mod stand_ins;
+mod stubs;
 mod web;
 
 use std::time::Duration;
 
 /// The deadline of one test.
 const LIMIT: Duration = Duration::from_secs(180);
-/// How long something that was asked for may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for an expected event.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,8 +1,8 @@
 //! The scripts of the `mysql` and `mariadb` templates, each against its real server.
 
 use crate::LIMIT;
-use crate::rig::{Rig, Said, directory, word};
-use crate::siege::Siege;
+use crate::attacker::Attacker;
+use crate::rig::{Rig, ScriptResult, create_owned_dir, path_arg};
 use std::fs;
 use std::path::PathBuf;
 use tests::hosts::Host;
@@ -17,17 +17,17 @@ struct Database<'a> {
 
 impl<'a> Database<'a> {
     fn new(host: &'a Host, flavor: Flavor) -> Database<'a> {
-        let data = directory(host, "data", "mysql");
-        host.run(["chmod", "755", word(&host.dir)]);
+        let data = create_owned_dir(host, "data", "mysql");
+        host.run(["chmod", "755", path_arg(&host.dir)]);
         let mut rig = Rig::new(host, flavor.template());
         flavor.install(host);
         flavor.copy_initialised(host, &data);
         rig.set("MYSQL_BIN", &flavor.server_dir());
-        rig.set("MYSQL_DATA", word(&data));
+        rig.set("MYSQL_DATA", path_arg(&data));
         rig.set("MYSQL_SOCKET", SOCKET);
-        rig.set("MYSQL_CONFIG", word(&host.dir.join("my.cnf")));
+        rig.set("MYSQL_CONFIG", path_arg(&host.dir.join("my.cnf")));
         rig.set("MYSQL_OPTIONS", &flavor.options().join(" "));
-        rig.replicated(&[&data]);
+        rig.set_replicated(&[&data]);
         let database = Database { flavor, rig, data };
         database.configure("skip-networking\n");
         database
@@ -42,8 +42,8 @@ impl<'a> Database<'a> {
 
     /// Runs `start`, which must succeed and must have started a server of the right flavor.
     #[track_caller]
-    fn start(&self) -> Said {
-        let output = self.rig.call("start").must();
+    fn start(&self) -> ScriptResult {
+        let output = self.rig.call("start").assert_success();
         self.flavor.assert_version(&self.sql("SELECT VERSION()"));
         output
     }
@@ -91,23 +91,30 @@ test_both_flavors!(
 
 fn recovers_after_forced_stop(database: Database<'_>) {
     let (rig, process) = (&database.rig, database.flavor.process());
-    rig.call("check-sql").must_fail();
+    rig.call("check-sql").assert_failure();
     rig.assert_probe_finds(false);
-    database.start().saying("is ready").silent_about("WARNING");
-    rig.must_run(process);
-    rig.call("check-sql").must();
+    database
+        .start()
+        .assert_contains("is ready")
+        .assert_lacks("WARNING");
+    rig.assert_running(process);
+    rig.call("check-sql").assert_success();
     rig.assert_probe_finds(true);
-    database.start().saying("already running");
+    database.start().assert_contains("already running");
     database.sql("CREATE TABLE work.t (n INT) ENGINE=InnoDB; INSERT INTO work.t VALUES (7)");
-    rig.force().must().saying("has stopped");
-    rig.must_not_run(process);
+    rig.force_stop()
+        .assert_success()
+        .assert_contains("has stopped");
+    rig.assert_not_running(process);
     fs::write(database.data.join("old.pid"), "1\n").unwrap();
     database.start();
     assert!(!database.data.join("old.pid").exists());
     assert_eq!(database.sql("SELECT n FROM work.t"), "7");
-    rig.call("stop").must();
-    rig.must_not_run(process);
-    rig.call("stop").must().saying("is not running");
+    rig.call("stop").assert_success();
+    rig.assert_not_running(process);
+    rig.call("stop")
+        .assert_success()
+        .assert_contains("is not running");
 }
 
 fn hung_server_fails_check(mut database: Database<'_>) {
@@ -120,13 +127,13 @@ fn hung_server_fails_check(mut database: Database<'_>) {
     database
         .rig
         .call("check-sql")
-        .must_fail()
-        .saying("did not respond to 'SELECT 1' within 1 s");
-    database.rig.force().must();
-    database.rig.must_not_run(process);
+        .assert_failure()
+        .assert_contains("did not respond to 'SELECT 1' within 1 s");
+    database.rig.force_stop().assert_success();
+    database.rig.assert_not_running(process);
     database.rig.set("CHECK_SECONDS", "4");
     database.start();
-    database.rig.call("check-sql").must();
+    database.rig.call("check-sql").assert_success();
 }
 
 fn forced_stop_needs_no_data(database: Database<'_>) {
@@ -134,13 +141,13 @@ fn forced_stop_needs_no_data(database: Database<'_>) {
     database
         .rig
         .host
-        .run(["mount", "-t", "tmpfs", "tmpfs", word(&database.data)]);
-    database.rig.force().must();
-    database.rig.must_not_run(database.flavor.process());
+        .run(["mount", "-t", "tmpfs", "tmpfs", path_arg(&database.data)]);
+    database.rig.force_stop().assert_success();
+    database.rig.assert_not_running(database.flavor.process());
 }
 
 fn reports_dangerous_settings(mut database: Database<'_>) {
-    let logs = directory(database.rig.host, "logs", "mysql");
+    let logs = create_owned_dir(database.rig.host, "logs", "mysql");
     database.configure(&format!(
         "innodb_flush_log_at_trx_commit = 2\ninnodb_doublewrite = OFF\nsync_binlog = 0\n\
          innodb_flush_method = O_DIRECT_NO_FSYNC\nlog_bin = {}/bin\n",
@@ -148,28 +155,28 @@ fn reports_dangerous_settings(mut database: Database<'_>) {
     ));
     database
         .start()
-        .saying("DANGEROUS SETTING innodb_flush_log_at_trx_commit = 2")
-        .saying("DANGEROUS SETTING innodb_doublewrite = OFF")
-        .saying("DANGEROUS SETTING innodb_flush_method = O_DIRECT_NO_FSYNC")
-        .saying("DANGEROUS SETTING sync_binlog = 0")
-        .saying(&format!(
+        .assert_contains("DANGEROUS SETTING innodb_flush_log_at_trx_commit = 2")
+        .assert_contains("DANGEROUS SETTING innodb_doublewrite = OFF")
+        .assert_contains("DANGEROUS SETTING innodb_flush_method = O_DIRECT_NO_FSYNC")
+        .assert_contains("DANGEROUS SETTING sync_binlog = 0")
+        .assert_contains(&format!(
             "the binary log is in {}, which is not replicated",
             logs.display()
         ));
     database.sql("CREATE TABLE work.fragile (n INT) ENGINE=MyISAM");
-    database.start().saying("work.fragile");
-    database.rig.call("stop").must();
+    database.start().assert_contains("work.fragile");
+    database.rig.call("stop").assert_success();
     database.rig.set("STRICT", "yes");
     database
         .rig
         .call("start")
-        .must_fail()
-        .saying("5 problem(s)");
-    database.rig.must_not_run(database.flavor.process());
+        .assert_failure()
+        .assert_contains("5 problem(s)");
+    database.rig.assert_not_running(database.flavor.process());
 }
 
 fn reports_external_tables(mut database: Database<'_>) {
-    let elsewhere = directory(database.rig.host, "elsewhere", "mysql");
+    let elsewhere = create_owned_dir(database.rig.host, "elsewhere", "mysql");
     if database.flavor == Flavor::Mysql {
         // MySQL accepts only directories that are listed here, and writes no `.isl` files.
         database.configure(&format!("innodb_directories = {}\n", elsewhere.display()));
@@ -179,15 +186,15 @@ fn reports_external_tables(mut database: Database<'_>) {
         "CREATE TABLE work.t (n INT) ENGINE=InnoDB DATA DIRECTORY='{}'",
         elsewhere.display()
     ));
-    database.rig.call("stop").must();
+    database.rig.call("stop").assert_success();
     database
         .start()
-        .saying("which is not replicated")
-        .saying(word(&elsewhere));
-    database.rig.call("stop").must();
+        .assert_contains("which is not replicated")
+        .assert_contains(path_arg(&elsewhere));
+    database.rig.call("stop").assert_success();
     let data = database.data.clone();
-    database.rig.replicated(&[&data, &elsewhere]);
-    database.start().silent_about("not replicated");
+    database.rig.set_replicated(&[&data, &elsewhere]);
+    database.start().assert_lacks("not replicated");
 }
 
 /// A refused login must not fail the check, which would restart a healthy server.
@@ -197,19 +204,19 @@ fn reports_refused_login(mut database: Database<'_>) {
     database
         .rig
         .call("check-sql")
-        .must()
-        .saying("WARNING")
-        .saying("refused the login")
-        .saying("MYSQL_LOGIN");
+        .assert_success()
+        .assert_contains("WARNING")
+        .assert_contains("refused the login")
+        .assert_contains("MYSQL_LOGIN");
     let login = database.rig.host.dir.join("login");
     fs::write(&login, "[client]\nuser = root\npassword = secret\n").unwrap();
-    database.rig.set("MYSQL_LOGIN", word(&login));
+    database.rig.set("MYSQL_LOGIN", path_arg(&login));
     database
         .rig
         .call("check-sql")
-        .must()
-        .silent_about("WARNING");
-    database.rig.call("stop").must();
+        .assert_success()
+        .assert_lacks("WARNING");
+    database.rig.call("stop").assert_success();
 }
 
 /// With default settings, the server blocked both nodes after 100 runs of the `clients` check.
@@ -217,38 +224,40 @@ fn port_checks_do_not_block_the_nodes(mut database: Database<'_>) {
     let options = database.flavor.options().join(" ");
     let options = options.replace("--skip-name-resolve", "--skip-networking=0");
     database.rig.set("MYSQL_OPTIONS", &options);
-    database.start().saying("raised max_connect_errors");
+    database
+        .start()
+        .assert_contains("raised max_connect_errors");
     assert_eq!(database.sql("SELECT @@max_connect_errors"), "4294967295");
-    database.start().silent_about("max_connect_errors");
+    database.start().assert_lacks("max_connect_errors");
     database.sql("SET GLOBAL max_connect_errors = 7");
     database
         .start()
-        .saying("will block the nodes' addresses after 7 port checks");
+        .assert_contains("will block the nodes' addresses after 7 port checks");
     assert_eq!(database.sql("SELECT @@max_connect_errors"), "7");
-    database.rig.call("stop").must();
+    database.rig.call("stop").assert_success();
 }
 
 /// The scripts run as root, so they must not follow links that the server's user can plant.
 fn user_cannot_become_root(database: Database<'_>) {
     let (rig, data) = (&database.rig, database.data.display());
-    let mut siege = Siege::lay(rig.host, "mysql", database.flavor.process());
+    let mut siege = Attacker::set_up(rig.host, "mysql", database.flavor.process());
     database.start();
-    siege.must_have_failed(&rig.call("stop").must().text);
-    siege.plant_notes();
-    siege.must_have_failed(&database.start().text);
-    siege.must_have_failed(&rig.call("stop").must().text);
+    siege.assert_attack_failed(&rig.call("stop").assert_success().text);
+    siege.plant_state_files();
+    siege.assert_attack_failed(&database.start().text);
+    siege.assert_attack_failed(&rig.call("stop").assert_success().text);
     // If this name is read line by line, its second line is the path of the secret.
     siege.plant(&format!(
         "d='{data}/x\n'; mkdir -p \"$d${{SECRET%/*}}\"; ln -s q \"$d$SECRET\"; \
          ln -s \"$SECRET\" {data}/s.isl"
     ));
-    siege.must_have_failed(&database.start().text);
-    siege.must_have_failed(&rig.call("stop").must().text);
+    siege.assert_attack_failed(&database.start().text);
+    siege.assert_attack_failed(&rig.call("stop").assert_success().text);
     siege.plant(&format!(
         "mkfifo {data}/w.isl; ln -s \"$ROOTS\" '{data}/#innodb_temp'"
     ));
-    siege.must_have_failed(&database.start().text);
-    siege.must_have_failed(&rig.force().must().text);
+    siege.assert_attack_failed(&database.start().text);
+    siege.assert_attack_failed(&rig.force_stop().assert_success().text);
 }
 
 #[test]
@@ -257,7 +266,7 @@ fn reports_risks_specific_to_mysql() {
         run(flavor, "specific", |database| {
             let host = database.rig.host;
             let [doublewrite, index] =
-                ["doublewrite", "index"].map(|name| directory(host, name, "mysql"));
+                ["doublewrite", "index"].map(|name| create_owned_dir(host, name, "mysql"));
             // Without a value, `log_bin` names the binary log after the host.
             database.configure(&format!(
                 "log_bin\nlog_bin_index = {}/binlog.index\n\
@@ -269,14 +278,14 @@ fn reports_risks_specific_to_mysql() {
             database.sql("ALTER INSTANCE DISABLE INNODB REDO_LOG");
             database
                 .start()
-                .saying("the binary log is named after this host")
-                .saying(&format!("the binary log index is in {},", index.display()))
-                .saying(&format!(
+                .assert_contains("the binary log is named after this host")
+                .assert_contains(&format!("the binary log index is in {},", index.display()))
+                .assert_contains(&format!(
                     "innodb_doublewrite_dir is in {},",
                     doublewrite.display()
                 ))
-                .saying("the redo log is disabled")
-                .silent_about("DANGEROUS SETTING innodb_doublewrite");
+                .assert_contains("the redo log is disabled")
+                .assert_lacks("DANGEROUS SETTING innodb_doublewrite");
         });
     });
 }
@@ -286,12 +295,14 @@ fn reports_risks_specific_to_mysql() {
 fn program_directory_without_server_is_an_error() {
     scenario("module-mysql-no-server", LIMIT, |lab| {
         let host = lab.host("a");
-        let data = directory(&host, "data", "mysql");
+        let data = create_owned_dir(&host, "data", "mysql");
         fs::create_dir(data.join("mysql")).unwrap();
         let mut rig = Rig::new(&host, "mysql");
-        rig.set("MYSQL_DATA", word(&data));
+        rig.set("MYSQL_DATA", path_arg(&data));
         rig.set("MYSQL_SOCKET", SOCKET);
-        rig.set("MYSQL_BIN", word(&host.dir));
-        rig.call("start").must_fail().saying("correct MYSQL_BIN");
+        rig.set("MYSQL_BIN", path_arg(&host.dir));
+        rig.call("start")
+            .assert_failure()
+            .assert_contains("correct MYSQL_BIN");
     });
 }

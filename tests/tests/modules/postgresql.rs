@@ -1,8 +1,8 @@
-//! PostgreSQL, the real server.
+//! Tests the `postgresql` template against the real server.
 
 use crate::LIMIT;
-use crate::rig::{Rig, directory, word};
-use crate::siege::Siege;
+use crate::attacker::Attacker;
+use crate::rig::{Rig, create_owned_dir, path_arg};
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use tests::engine::wait_for;
 use tests::hosts::Host;
 use tests::lab::scenario;
 
-const AS: [&str; 5] = [
+const AS_POSTGRES: [&str; 5] = [
     "setpriv",
     "--reuid=postgres",
     "--regid=postgres",
@@ -25,9 +25,9 @@ struct Database<'a> {
 
 impl<'a> Database<'a> {
     fn new(host: &'a Host) -> Database<'a> {
-        let data = directory(host, "data", "postgres");
-        // The way to the data must be open for its user.
-        host.run(["chmod", "755", word(&host.dir)]);
+        let data = create_owned_dir(host, "data", "postgres");
+        // The server's user must be able to traverse the path to the data.
+        host.run(["chmod", "755", path_arg(&host.dir)]);
         let database = Database {
             rig: Rig::new(host, "postgresql"),
             data,
@@ -36,7 +36,7 @@ impl<'a> Database<'a> {
             "initdb",
             &[
                 "-D",
-                word(&database.data),
+                path_arg(&database.data),
                 "-A",
                 "trust",
                 "--no-instructions",
@@ -44,8 +44,8 @@ impl<'a> Database<'a> {
         );
         database.configure("listen_addresses = ''\nshared_buffers = 16MB\n");
         let mut database = database;
-        database.rig.set("PG_DATA", word(&database.data));
-        database.rig.replicated(&[&database.data.clone()]);
+        database.rig.set("PG_DATA", path_arg(&database.data));
+        database.rig.set_replicated(&[&database.data.clone()]);
         database
     }
 
@@ -53,7 +53,8 @@ impl<'a> Database<'a> {
         let find = format!("set -- /usr/lib/postgresql/*/bin/{program}; echo \"$1\"");
         let program = self.rig.host.run(["sh", "-c", &find]).trim().to_owned();
         self.rig.host.run(
-            AS.iter()
+            AS_POSTGRES
+                .iter()
                 .copied()
                 .chain([program.as_str()])
                 .chain(arguments.iter().copied()),
@@ -88,11 +89,11 @@ impl<'a> Database<'a> {
         .to_owned()
     }
 
-    fn control(&self) -> String {
-        self.run("pg_controldata", &["-D", word(&self.data)])
+    fn control_data(&self) -> String {
+        self.run("pg_controldata", &["-D", path_arg(&self.data)])
     }
 
-    fn postmaster(&self) -> i32 {
+    fn postmaster_pid(&self) -> i32 {
         fs::read_to_string(self.data.join("postmaster.pid"))
             .unwrap()
             .lines()
@@ -103,7 +104,7 @@ impl<'a> Database<'a> {
     }
 }
 
-fn story(name: &str, body: impl FnOnce(Database<'_>) + Send + 'static) {
+fn with_database(name: &str, body: impl FnOnce(Database<'_>) + Send + 'static) {
     scenario(name, LIMIT, |lab| {
         let host = lab.host("a");
         body(Database::new(&host));
@@ -111,55 +112,64 @@ fn story(name: &str, body: impl FnOnce(Database<'_>) + Send + 'static) {
 }
 
 #[test]
-fn starts_is_checked_is_forced_recovers_and_stops() {
-    story("module-postgresql", |database| {
+fn recovers_after_forced_stop() {
+    with_database("module-postgresql", |database| {
         let rig = &database.rig;
-        rig.call("check-sql").must_fail().saying("not running");
-        let said = rig
+        rig.call("check-sql")
+            .assert_failure()
+            .assert_contains("not running");
+        let output = rig
             .call("start")
-            .must()
-            .saying("PostgreSQL is ready")
-            .silent_about("WARNING");
-        said.saying("hint: recovery_prefetch = try")
-            .saying("hint: max_wal_size = 1024MB");
-        rig.call("check-sql").must();
+            .assert_success()
+            .assert_contains("PostgreSQL is ready")
+            .assert_lacks("WARNING");
+        output
+            .assert_contains("hint: recovery_prefetch = try")
+            .assert_contains("hint: max_wal_size = 1024MB");
+        rig.call("check-sql").assert_success();
         rig.assert_probe_finds(true);
-        rig.call("start").must().saying("already running");
+        rig.call("start")
+            .assert_success()
+            .assert_contains("already running");
         database.configure("recovery_prefetch = off\nmax_wal_size = 256MB\n");
         database.sql("CREATE TABLE t (n INT)");
         database.sql("INSERT INTO t VALUES (7)");
-        rig.force().must().saying("has stopped");
+        rig.force_stop()
+            .assert_success()
+            .assert_contains("has stopped");
         rig.assert_probe_finds(false);
-        rig.must_not_run("postgres");
+        rig.assert_not_running("postgres");
         assert!(
-            database.control().contains("in production"),
-            "a forced stop leaves work for recovery"
+            database.control_data().contains("in production"),
+            "a forced stop must require recovery"
         );
         rig.call("start")
-            .must()
-            .silent_about("hint: recovery_prefetch")
-            .silent_about("hint: max_wal_size");
+            .assert_success()
+            .assert_lacks("hint: recovery_prefetch")
+            .assert_lacks("hint: max_wal_size");
         assert_eq!(database.sql("SELECT n FROM t"), "7");
         rig.call("stop")
-            .must()
-            .saying("stopping PostgreSQL (fast)")
-            .silent_about("terminating its remaining processes");
-        rig.must_not_run("postgres");
+            .assert_success()
+            .assert_contains("stopping PostgreSQL (fast)")
+            .assert_lacks("terminating its remaining processes");
+        rig.assert_not_running("postgres");
         assert!(
-            database.control().contains("shut down"),
+            database.control_data().contains("shut down"),
             "{}",
-            database.control()
+            database.control_data()
         );
-        rig.call("stop").must().saying("is not running");
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("is not running");
     });
 }
 
 #[test]
 fn a_clean_stop_does_not_wait_for_clients() {
-    story("module-postgresql-clients", |database| {
-        database.rig.call("start").must();
-        let mut client = database.rig.host.command(AS[0]);
-        client.args(&AS[1..]).args([
+    with_database("module-postgresql-clients", |database| {
+        database.rig.call("start").assert_success();
+        let mut client = database.rig.host.command(AS_POSTGRES[0]);
+        client.args(&AS_POSTGRES[1..]).args([
             "psql",
             "-X",
             "-h",
@@ -175,244 +185,259 @@ fn a_clean_stop_does_not_wait_for_clients() {
                 == "1"
         };
         assert!(
-            tests::engine::wait_for(crate::PATIENCE, || busy().then_some(())).is_some(),
-            "the client does not work"
+            tests::engine::wait_for(crate::WAIT_TIMEOUT, || busy().then_some(())).is_some(),
+            "the client did not start its query"
         );
-        database.rig.call("stop").must();
-        database.rig.must_not_run("postgres");
+        database.rig.call("stop").assert_success();
+        database.rig.assert_not_running("postgres");
         assert!(!client.wait().unwrap().success());
     });
 }
 
 #[test]
-fn a_server_that_hangs_fails_its_check_and_can_be_forced() {
-    story("module-postgresql-hangs", |mut database| {
+fn hung_server_fails_check_and_can_be_killed() {
+    with_database("module-postgresql-hangs", |mut database| {
         database.rig.set("CHECK_SECONDS", "1");
-        database.rig.call("start").must();
+        database.rig.call("start").assert_success();
         database
             .rig
             .signal("STOP", &database.rig.processes("postgres"));
         database
             .rig
             .call("check-sql")
-            .must_fail()
-            .saying("did not respond to 'SELECT 1' within 1 s");
-        database.rig.force().must();
-        database.rig.must_not_run("postgres");
-        database.rig.call("start").must();
-        database.rig.call("check-sql").must();
+            .assert_failure()
+            .assert_contains("did not respond to 'SELECT 1' within 1 s");
+        database.rig.force_stop().assert_success();
+        database.rig.assert_not_running("postgres");
+        database.rig.call("start").assert_success();
+        database.rig.call("check-sql").assert_success();
     });
 }
 
 #[test]
 fn dangerous_settings_are_reported_or_refused() {
-    story("module-postgresql-dangerous", |mut database| {
+    with_database("module-postgresql-dangerous", |mut database| {
         database.configure("fsync = off\nfull_page_writes = off\nsynchronous_commit = off\n");
-        let said = database.rig.call("start").must();
-        let said = said
-            .saying("DANGEROUS SETTING fsync = off")
-            .saying("DANGEROUS SETTING full_page_writes = off");
-        said.saying("DANGEROUS SETTING synchronous_commit = off")
-            .saying("postgresql.conf");
-        database.rig.call("stop").must();
+        let output = database.rig.call("start").assert_success();
+        let output = output
+            .assert_contains("DANGEROUS SETTING fsync = off")
+            .assert_contains("DANGEROUS SETTING full_page_writes = off");
+        output
+            .assert_contains("DANGEROUS SETTING synchronous_commit = off")
+            .assert_contains("postgresql.conf");
+        database.rig.call("stop").assert_success();
         database.rig.set("STRICT", "yes");
         database
             .rig
             .call("start")
-            .must_fail()
-            .saying("3 problem(s)")
-            .saying("not started");
-        database.rig.must_not_run("postgres");
+            .assert_failure()
+            .assert_contains("3 problem(s)")
+            .assert_contains("not started");
+        database.rig.assert_not_running("postgres");
         database.configure("fsync = on\nfull_page_writes = on\nsynchronous_commit = on\n");
-        database.rig.call("start").must().silent_about("DANGEROUS");
-        // Of one user: seen by asking the server.
+        database
+            .rig
+            .call("start")
+            .assert_success()
+            .assert_lacks("DANGEROUS");
+        // A per-user setting can be detected only by querying the server.
         database.sql("ALTER USER postgres SET synchronous_commit = off");
         database
             .rig
             .call("start")
-            .must()
-            .saying("DANGEROUS SETTING of a user or database");
+            .assert_success()
+            .assert_contains("DANGEROUS SETTING of a user or database");
     });
 }
 
 #[test]
-fn what_lies_elsewhere_is_named() {
-    story("module-postgresql-elsewhere", |mut database| {
-        let (space, wal) = (
-            directory(database.rig.host, "space", "postgres"),
+fn reports_unreplicated_wal_and_tablespaces() {
+    with_database("module-postgresql-elsewhere", |mut database| {
+        let (tablespace, wal) = (
+            create_owned_dir(database.rig.host, "space", "postgres"),
             database.rig.host.dir.join("wal"),
         );
-        database.rig.call("start").must();
+        database.rig.call("start").assert_success();
         database.sql(&format!(
             "CREATE TABLESPACE s LOCATION '{}'",
-            space.display()
+            tablespace.display()
         ));
-        database.rig.call("stop").must();
-        let inside = database.data.join("pg_wal");
-        database.rig.host.run(["mv", word(&inside), word(&wal)]);
-        std::os::unix::fs::symlink(&wal, &inside).unwrap();
-        let said = database.rig.call("start").must();
-        said.saying(&format!(
-            "the write-ahead log is in {}, which is not replicated",
-            wal.display()
-        ))
-        .saying(&format!(
-            "is in {}, which is not replicated",
-            space.display()
-        ));
-        database.rig.call("stop").must();
+        database.rig.call("stop").assert_success();
+        let wal_link = database.data.join("pg_wal");
+        database
+            .rig
+            .host
+            .run(["mv", path_arg(&wal_link), path_arg(&wal)]);
+        std::os::unix::fs::symlink(&wal, &wal_link).unwrap();
+        let output = database.rig.call("start").assert_success();
+        output
+            .assert_contains(&format!(
+                "the write-ahead log is in {}, which is not replicated",
+                wal.display()
+            ))
+            .assert_contains(&format!(
+                "is in {}, which is not replicated",
+                tablespace.display()
+            ));
+        database.rig.call("stop").assert_success();
         let data = database.data.clone();
-        database.rig.replicated(&[&data, &space, &wal]);
+        database.rig.set_replicated(&[&data, &tablespace, &wal]);
         database
             .rig
             .call("start")
-            .must()
-            .silent_about("not replicated");
+            .assert_success()
+            .assert_lacks("not replicated");
     });
 }
 
 #[test]
-fn what_a_crash_left_does_not_keep_it_from_starting() {
-    story("module-postgresql-leftovers", |database| {
+fn starts_despite_crash_leftovers() {
+    with_database("module-postgresql-leftovers", |database| {
         let rig = &database.rig;
-        rig.call("start").must();
-        let postmaster = database.postmaster();
+        rig.call("start").assert_success();
+        let postmaster = database.postmaster_pid();
         rig.signal("KILL", &[postmaster]);
-        wait_for(crate::PATIENCE, || {
+        wait_for(crate::WAIT_TIMEOUT, || {
             (!rig.processes("postgres").contains(&postmaster)).then_some(())
         })
-        .expect("the postmaster ends");
-        // Its processes may go on: they hold the shared memory.
-        rig.call("start").must().saying("PostgreSQL is ready");
-        rig.force().must();
-        // Another node's past: a PID that somebody else has here, and files of sorts.
+        .expect("the postmaster exits");
+        // Its children may still be running and hold the shared memory.
+        rig.call("start")
+            .assert_success()
+            .assert_contains("PostgreSQL is ready");
+        rig.force_stop().assert_success();
+        // Leftovers from another node: a PID that belongs to an unrelated process on this one, and
+        // temporary sort files.
         let sleeper = rig
             .host
             .command("setpriv")
-            .args(&AS[1..])
+            .args(&AS_POSTGRES[1..])
             .args(["sleep", "600"])
             .spawn()
             .unwrap();
-        let there =
-            tests::engine::wait_for(crate::PATIENCE, || rig.processes("sleep").first().copied())
-                .unwrap();
+        let sleeper_pid = tests::engine::wait_for(crate::WAIT_TIMEOUT, || {
+            rig.processes("sleep").first().copied()
+        })
+        .unwrap();
         fs::write(
             database.data.join("postmaster.pid"),
-            format!("{there}\n{}\n", database.data.display()),
+            format!("{sleeper_pid}\n{}\n", database.data.display()),
         )
         .unwrap();
-        let sorts = database.data.join("base/pgsql_tmp");
-        fs::create_dir_all(&sorts).unwrap();
-        fs::write(sorts.join("pgsql_tmp1.0"), "x").unwrap();
-        rig.host.run(["chown", "-R", "postgres", word(&sorts)]);
-        rig.call("start").must();
-        assert!(!sorts.join("pgsql_tmp1.0").exists());
-        rig.must_run("sleep");
-        rig.call("stop").must();
-        rig.signal("KILL", &[there]);
+        let temp_dir = database.data.join("base/pgsql_tmp");
+        fs::create_dir_all(&temp_dir).unwrap();
+        fs::write(temp_dir.join("pgsql_tmp1.0"), "x").unwrap();
+        rig.host
+            .run(["chown", "-R", "postgres", path_arg(&temp_dir)]);
+        rig.call("start").assert_success();
+        assert!(!temp_dir.join("pgsql_tmp1.0").exists());
+        rig.assert_running("sleep");
+        rig.call("stop").assert_success();
+        rig.signal("KILL", &[sleeper_pid]);
         let _ = { sleeper }.wait();
     });
 }
 
 #[test]
-fn progress_is_told_while_it_starts() {
-    story("module-postgresql-progress", |mut database| {
+fn reports_progress_during_startup() {
+    with_database("module-postgresql-progress", |mut database| {
         database.rig.set("PROGRESS", "0");
         database
             .rig
             .call("start")
-            .must()
-            .saying("PostgreSQL is not ready yet after")
-            .saying("PostgreSQL is ready");
+            .assert_success()
+            .assert_contains("PostgreSQL is not ready yet after")
+            .assert_contains("PostgreSQL is ready");
     });
 }
 
 #[test]
-fn it_can_be_forced_when_its_data_is_cut_off() {
-    story("module-postgresql-cut-off", |database| {
-        database.rig.call("start").must();
-        // Nothing of the directory is seen any more.
+fn forced_stop_needs_no_data() {
+    with_database("module-postgresql-cut-off", |database| {
+        database.rig.call("start").assert_success();
+        // Hide the content of the data directory.
         database
             .rig
             .host
-            .run(["mount", "-t", "tmpfs", "tmpfs", word(&database.data)]);
+            .run(["mount", "-t", "tmpfs", "tmpfs", path_arg(&database.data)]);
         database
             .rig
             .call("stop")
-            .must_fail()
-            .saying("contains no PostgreSQL data");
-        database.rig.must_run("postgres");
-        database.rig.force().must();
-        database.rig.must_not_run("postgres");
+            .assert_failure()
+            .assert_contains("contains no PostgreSQL data");
+        database.rig.assert_running("postgres");
+        database.rig.force_stop().assert_success();
+        database.rig.assert_not_running("postgres");
     });
 }
 
 #[test]
-fn errors_say_what_to_do() {
-    story("module-postgresql-errors", |mut database| {
+fn errors_include_the_next_step() {
+    with_database("module-postgresql-errors", |mut database| {
         database.configure("shared_buffers = nonsense\n");
         database
             .rig
             .call("start")
-            .must_fail()
-            .saying("configuration is invalid")
-            .saying("shared_buffers");
+            .assert_failure()
+            .assert_contains("configuration is invalid")
+            .assert_contains("shared_buffers");
         database.rig.set("PG_DATA", "/nowhere");
         database
             .rig
             .call("start")
-            .must_fail()
-            .saying("/nowhere contains no PostgreSQL data")
-            .saying("initdb");
-        database.rig.set("PG_DATA", word(Path::new("")));
+            .assert_failure()
+            .assert_contains("/nowhere contains no PostgreSQL data")
+            .assert_contains("initdb");
+        database.rig.set("PG_DATA", path_arg(Path::new("")));
         database
             .rig
             .call("start")
-            .must_fail()
-            .saying("PG_DATA is not set");
+            .assert_failure()
+            .assert_contains("PG_DATA is not set");
     });
 }
 
-/// A superuser of the database named a folder of root's for its socket, and root made it for him.
+/// Regression test: a database superuser set the socket directory to a path in a root-owned
+/// directory, and the script created it as root.
 #[test]
-fn its_user_does_not_become_root() {
-    story("module-postgresql-siege", |database| {
-        let mut siege = Siege::lay(database.rig.host, "postgres", "postgres");
+fn user_cannot_become_root() {
+    with_database("module-postgresql-siege", |database| {
+        let mut siege = Attacker::set_up(database.rig.host, "postgres", "postgres");
         let data = database.data.display();
         database.configure(&format!(
             "unix_socket_directories = '/run/postgresql, {}/made'\n",
-            siege.folder.display()
+            siege.protected_dir.display()
         ));
-        siege.must_have_failed(
+        siege.assert_attack_failed(
             &database
                 .rig
                 .call("start")
-                .must_fail()
-                .saying("cannot create")
+                .assert_failure()
+                .assert_contains("cannot create")
                 .text,
         );
         database.configure("unix_socket_directories = '/run/postgresql'\n");
-        siege.plant_notes();
+        siege.plant_state_files();
         siege.plant(&format!(
             "cd {data}; ln -s \"$ROOTS\" base/pgsql_tmp; rm -rf pg_stat_tmp; ln -s \"$ROOTS\" pg_stat_tmp; mkdir -p x/PG_1
             ln -s \"$ROOTS\" x/PG_1/pgsql_tmp; ln -s {data}/x pg_tblspc/77; ln -s x 'pg_tblspc/a\nb'
             rm -f postmaster.pid; mkfifo postmaster.pid /run/postgresql/.s.PGSQL.5432.lock"
         ));
-        siege.must_have_failed(&database.rig.call("start").must().text);
-        database.rig.call("check-sql").must();
-        siege.must_have_failed(&database.rig.call("stop").must().text);
+        siege.assert_attack_failed(&database.rig.call("start").assert_success().text);
+        database.rig.call("check-sql").assert_success();
+        siege.assert_attack_failed(&database.rig.call("stop").assert_success().text);
         siege.plant(&format!("cd {data}; echo ../../tmp > PG_VERSION"));
-        siege.must_have_failed(
+        siege.assert_attack_failed(
             &database
                 .rig
                 .call("start")
-                .must_fail()
-                .saying("does not contain a valid PostgreSQL version")
+                .assert_failure()
+                .assert_contains("does not contain a valid PostgreSQL version")
                 .text,
         );
         siege.plant(&format!(
             "cd {data}; rm PG_VERSION; ln -s \"$SECRET\" PG_VERSION"
         ));
-        siege.must_have_failed(&database.rig.call("start").must_fail().text);
+        siege.assert_attack_failed(&database.rig.call("start").assert_failure().text);
     });
 }

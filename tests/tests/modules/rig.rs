@@ -1,4 +1,5 @@
-//! A module's folder on a host, as `understudy module create` writes it, and its scripts, called as the daemon calls them.
+//! A test rig that installs a module's directory on a host, as `understudy module create` does, and
+//! calls its scripts as the daemon does.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -6,75 +7,87 @@ use std::path::{Path, PathBuf};
 use tests::engine::wait_for;
 use tests::hosts::Host;
 
-/// Where the scripts of the module `tried` keep what they have to remember.
-pub const RUN: &str = "/run/understudy-apps/tried";
+/// The directory in which the scripts of the test module, `tried`, keep their run-time state.
+pub const RUN_DIR: &str = "/run/understudy-apps/tried";
 
 /// One module on one host.
 pub struct Rig<'a> {
     pub host: &'a Host,
-    folder: PathBuf,
-    /// Stand-ins of commands, found before the real ones.
-    bin: PathBuf,
+    module_dir: PathBuf,
+    /// The directory of command stubs, which comes first in `PATH`.
+    stub_dir: PathBuf,
     variables: Vec<(String, String)>,
 }
 
-/// What a script did.
+/// The result of running a script.
 #[derive(Debug)]
-pub struct Said {
-    pub good: bool,
-    /// Both streams.
+pub struct ScriptResult {
+    pub success: bool,
+    /// The script's stdout followed by its stderr.
     pub text: String,
 }
 
-impl Said {
+impl ScriptResult {
     #[track_caller]
-    pub fn must(self) -> Said {
-        assert!(self.good, "{}", self.text);
+    pub fn assert_success(self) -> ScriptResult {
+        assert!(self.success, "{}", self.text);
         self
     }
 
     #[track_caller]
-    pub fn must_fail(self) -> Said {
-        assert!(!self.good, "succeeded: {}", self.text);
+    pub fn assert_failure(self) -> ScriptResult {
+        assert!(
+            !self.success,
+            "the script succeeded unexpectedly: {}",
+            self.text
+        );
         self
     }
 
     #[track_caller]
-    pub fn saying(self, what: &str) -> Said {
-        assert!(self.text.contains(what), "not said: {what}\n{}", self.text);
+    pub fn assert_contains(self, expected: &str) -> ScriptResult {
+        assert!(
+            self.text.contains(expected),
+            "missing from the output: {expected}\n{}",
+            self.text
+        );
         self
     }
 
     #[track_caller]
-    pub fn silent_about(self, what: &str) -> Said {
-        assert!(!self.text.contains(what), "said: {what}\n{}", self.text);
+    pub fn assert_lacks(self, expected: &str) -> ScriptResult {
+        assert!(
+            !self.text.contains(expected),
+            "unexpected in the output: {expected}\n{}",
+            self.text
+        );
         self
     }
 }
 
 impl<'a> Rig<'a> {
-    /// The folder of `template`, with what it shares.
+    /// Installs the files of `template` and the shared files.
     pub fn new(host: &'a Host, template: &str) -> Rig<'a> {
         let modules = Path::new(env!("CARGO_MANIFEST_DIR")).join("../modules");
-        let (folder, bin) = (host.dir.join("module"), host.dir.join("bin"));
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder).unwrap();
-        fs::create_dir_all(&bin).unwrap();
+        let (module_dir, stub_dir) = (host.dir.join("module"), host.dir.join("bin"));
+        let _ = fs::remove_dir_all(&module_dir);
+        fs::create_dir_all(&module_dir).unwrap();
+        fs::create_dir_all(&stub_dir).unwrap();
         for from in [modules.join(template), modules.join("shared")] {
             for entry in fs::read_dir(&from)
                 .unwrap_or_else(|e| panic!("{}: {e}", from.display()))
                 .flatten()
             {
-                fs::copy(entry.path(), folder.join(entry.file_name())).unwrap();
+                fs::copy(entry.path(), module_dir.join(entry.file_name())).unwrap();
             }
         }
-        // The host is a machine that has just booted: nobody has made what belongs into /run.
+        // Simulate a freshly booted machine, whose `/run` is empty.
         host.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"]);
         host.run(["install", "-d", "-m", "1777", "/run/lock"]);
         let mut rig = Rig {
             host,
-            folder,
-            bin,
+            module_dir,
+            stub_dir,
             variables: Vec::new(),
         };
         rig.set("UNDERSTUDY_MODULE", "tried");
@@ -90,124 +103,126 @@ impl<'a> Rig<'a> {
         self.variables.push((name.to_owned(), value.to_owned()));
     }
 
-    pub fn replicated(&mut self, directories: &[&Path]) {
-        let words: Vec<_> = directories
+    pub fn set_replicated(&mut self, directories: &[&Path]) {
+        let paths: Vec<_> = directories
             .iter()
             .map(|dir| dir.display().to_string())
             .collect();
-        self.set("UNDERSTUDY_DIRECTORIES", &words.join(":"));
+        self.set("UNDERSTUDY_DIRECTORIES", &paths.join(":"));
     }
 
-    /// Runs a script to its end. It also has to let go of its output: a server that kept it would hang the daemon.
-    pub fn call(&self, script: &str) -> Said {
+    /// Runs a script and waits until its output is closed. A server that inherited the output would
+    /// hang the daemon in the same way.
+    pub fn call(&self, script: &str) -> ScriptResult {
         self.call_with(script, &[])
     }
 
-    /// `stop`, as it is called when the clean one took too long.
-    pub fn force(&self) -> Said {
+    /// Runs `stop` with `UNDERSTUDY_FORCE=1`, as the daemon does after a clean stop has timed out.
+    pub fn force_stop(&self) -> ScriptResult {
         self.call_with("stop", &["UNDERSTUDY_FORCE=1"])
     }
 
     /// Asserts whether the `probe` script reports a running instance.
     #[track_caller]
-    pub fn assert_probe_finds(&self, expected: bool) -> Said {
-        let said = self.call("probe").must();
-        let found = said.text.lines().any(|line| line.starts_with("running "));
-        assert_eq!(found, expected, "{}", said.text);
-        said
+    pub fn assert_probe_finds(&self, expected: bool) -> ScriptResult {
+        let result = self.call("probe").assert_success();
+        let found = result.text.lines().any(|line| line.starts_with("running "));
+        assert_eq!(found, expected, "{}", result.text);
+        result
     }
 
-    fn call_with(&self, script: &str, more: &[&str]) -> Said {
+    fn call_with(&self, script: &str, extra_env: &[&str]) -> ScriptResult {
         let mut command = self.host.command("env");
         command.arg(format!(
             "PATH={}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-            self.bin.display()
+            self.stub_dir.display()
         ));
-        command.arg(format!("STAND_IN={}", self.state().display()));
+        command.arg(format!("STAND_IN={}", self.stub_state_dir().display()));
         command
             .args(
                 self.variables
                     .iter()
                     .map(|(name, value)| format!("{name}={value}")),
             )
-            .args(more);
+            .args(extra_env);
         let output = command
-            .arg(self.folder.join(script))
+            .arg(self.module_dir.join(script))
             .current_dir("/")
             .output()
             .unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned()
             + &String::from_utf8_lossy(&output.stderr);
-        eprintln!("--- {script} {more:?}: {}\n{text}", output.status);
-        Said {
-            good: output.status.success(),
+        eprintln!("--- {script} {extra_env:?}: {}\n{text}", output.status);
+        ScriptResult {
+            success: output.status.success(),
             text,
         }
     }
 
-    /// Puts a stand-in for a command before the real one; it keeps what it has to remember in `$STAND_IN`.
-    pub fn stand_in(&self, command: &str, script: &str) {
-        self.program(&self.bin.join(command), script);
+    /// Installs a stub that shadows `command`. It can keep state in the directory `$STAND_IN`.
+    pub fn install_stub(&self, command: &str, script: &str) {
+        self.write_stub(&self.stub_dir.join(command), script);
     }
 
-    /// Writes an executable shell script anywhere.
-    pub fn program(&self, path: &Path, script: &str) {
+    /// Writes an executable shell script to `path`. Its calls are logged.
+    pub fn write_stub(&self, path: &Path, script: &str) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::create_dir_all(self.state()).unwrap();
+        fs::create_dir_all(self.stub_state_dir()).unwrap();
         let head = format!(
             "#!/bin/sh\nSTAND_IN={}\necho \"$(basename \"$0\") $*\" >> \"$STAND_IN/calls\"\n",
-            self.state().display()
+            self.stub_state_dir().display()
         );
         fs::write(path, head + script).unwrap();
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
-        // Scripts give up their rights before they run some of them.
-        fs::set_permissions(self.state(), fs::Permissions::from_mode(0o777)).unwrap();
-        let calls = self.state().join("calls");
+        // The module's scripts drop privileges before they run some of the stubs.
+        fs::set_permissions(self.stub_state_dir(), fs::Permissions::from_mode(0o777)).unwrap();
+        let calls = self.stub_state_dir().join("calls");
         if !calls.exists() {
             fs::write(&calls, "").unwrap();
             fs::set_permissions(&calls, fs::Permissions::from_mode(0o666)).unwrap();
         }
     }
 
-    /// Where stand-ins keep what they remember.
-    pub fn state(&self) -> PathBuf {
+    /// Returns the directory in which the stubs keep their state.
+    pub fn stub_state_dir(&self) -> PathBuf {
         self.host.dir.join("stand-in")
     }
 
-    /// What the stand-ins were asked, and forgets it.
-    pub fn calls(&self) -> String {
-        let calls = self.state().join("calls");
+    /// Returns and clears the log of calls to the stubs.
+    pub fn take_calls(&self) -> String {
+        let calls = self.stub_state_dir().join("calls");
         let text = fs::read_to_string(&calls).unwrap();
         fs::write(&calls, "").unwrap();
         text
     }
 
-    /// PIDs, as the host counts, of the living processes of that name. One that is collected between the two looks at it lives
-    /// no more: the state must have been read.
+    /// Returns the PIDs, within the host, of the live processes with this name. A process that is
+    /// reaped between the two reads is omitted, because its state must have been read successfully.
     pub fn processes(&self, name: &str) -> Vec<i32> {
-        let words = format!(
+        let script = format!(
             "for p in /proc/[0-9]*; do read -r n < $p/comm && [ \"$n\" = {name} ] && grep -qs '^State:.[^ZX]' $p/status && echo ${{p#/proc/}}; done; true"
         );
-        let output = self.host.try_run(["sh", "-c", &words]);
+        let output = self.host.try_run(["sh", "-c", &script]);
         String::from_utf8_lossy(&output.stdout)
             .lines()
             .map(|line| line.parse().unwrap())
             .collect()
     }
 
-    /// Waits for it: between a start and the first look a shell becomes the program.
+    /// Asserts that a process with this name is running. It waits, because a shell may not have
+    /// called exec yet.
     #[track_caller]
-    pub fn must_run(&self, name: &str) {
-        let runs = wait_for(crate::PATIENCE, || {
+    pub fn assert_running(&self, name: &str) {
+        let running = wait_for(crate::WAIT_TIMEOUT, || {
             (!self.processes(name).is_empty()).then_some(())
         });
-        assert!(runs.is_some(), "{name} does not run");
+        assert!(running.is_some(), "{name} is not running");
     }
 
-    /// Nothing of that name is left, as soon as what was told to end has ended.
+    /// Asserts that no process with this name remains, after allowing time for them to exit.
     #[track_caller]
-    pub fn must_not_run(&self, name: &str) {
-        if wait_for(crate::PATIENCE, || {
+    pub fn assert_not_running(&self, name: &str) {
+        if wait_for(crate::WAIT_TIMEOUT, || {
             self.processes(name).is_empty().then_some(())
         })
         .is_some()
@@ -217,25 +232,29 @@ impl<'a> Rig<'a> {
         let listing = self
             .host
             .try_run(["ps", "-eo", "pid,ppid,sid,stat,etimes,args"]);
-        panic!("{name} runs:\n{}", String::from_utf8_lossy(&listing.stdout));
+        panic!(
+            "{name} is still running:\n{}",
+            String::from_utf8_lossy(&listing.stdout)
+        );
     }
 
-    /// Sends a signal to processes of the host, one at least: one that served a single client may have ended since it was seen.
+    /// Sends a signal to processes of the host, of which at least one must exist. A worker that
+    /// served a single client may have exited since it was listed.
     pub fn signal(&self, signal: &str, pids: &[i32]) {
         let pids = pids
             .iter()
             .map(i32::to_string)
             .collect::<Vec<_>>()
             .join(" ");
-        let words = format!(
+        let script = format!(
             "sent=false; for p in {pids}; do kill -{signal} $p && sent=true || [ ! -e /proc/$p ] || exit 1; done; $sent"
         );
-        self.host.run(["sh", "-c", &words]);
+        self.host.run(["sh", "-c", &script]);
     }
 }
 
-/// A directory that belongs to `user`.
-pub fn directory(host: &Host, name: &str, user: &str) -> PathBuf {
+/// Creates a directory that is owned by `user`.
+pub fn create_owned_dir(host: &Host, name: &str, user: &str) -> PathBuf {
     let dir = host.dir.join(name);
     host.run([
         "install",
@@ -249,7 +268,7 @@ pub fn directory(host: &Host, name: &str, user: &str) -> PathBuf {
     dir
 }
 
-/// `path` as a word of a command.
-pub fn word(path: &Path) -> &str {
+/// Returns `path` as a command argument.
+pub fn path_arg(path: &Path) -> &str {
     path.to_str().unwrap()
 }

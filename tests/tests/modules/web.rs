@@ -1,14 +1,14 @@
-//! nginx and Apache, the real servers.
+//! Tests of the nginx and Apache modules against the real servers.
 
 use crate::LIMIT;
-use crate::rig::{Rig, word};
-use crate::siege::Siege;
+use crate::attacker::Attacker;
+use crate::rig::{Rig, path_arg};
 use std::fs;
 use tests::engine::wait_for;
 use tests::hosts::Host;
 use tests::lab::scenario;
 
-fn nginx(host: &Host) -> String {
+fn nginx_config(host: &Host) -> String {
     let dir = host.dir.display();
     format!(
         "pid {dir}/nginx.pid;\nerror_log {dir}/nginx-error.log;\nworker_processes 2;\nevents {{ }}\nhttp {{\n access_log off;\n\
@@ -17,7 +17,7 @@ fn nginx(host: &Host) -> String {
     )
 }
 
-fn apache(host: &Host) -> String {
+fn apache_config(host: &Host) -> String {
     let dir = host.dir.display();
     let modules = ["mpm_event", "authz_core", "dir", "alias"];
     let modules: String = modules
@@ -32,69 +32,93 @@ fn apache(host: &Host) -> String {
     )
 }
 
-fn story(template: &'static str, process: &'static str, configuration: fn(&Host) -> String) {
+fn test_web_module(
+    template: &'static str,
+    process: &'static str,
+    configuration: fn(&Host) -> String,
+) {
     scenario(&format!("module-{template}"), LIMIT, move |lab| {
         let host = lab.host("a");
-        host.run(["chmod", "755", word(&host.dir)]);
+        host.run(["chmod", "755", path_arg(&host.dir)]);
         let file = host.dir.join("server.conf");
         fs::write(&file, configuration(&host)).unwrap();
         let mut rig = Rig::new(&host, template);
-        rig.set("WEB_CONFIG", word(&file));
+        rig.set("WEB_CONFIG", path_arg(&file));
         rig.set("CHECK_URL", "http://127.0.0.1:8080/");
-        whole_life(&mut rig, process);
-        let mut siege = Siege::lay(rig.host, "www-data", process);
-        siege.plant_as_stranger("ln -s \"$ROOTS\" /run/lock/apache2");
-        siege.plant_notes();
-        siege.must_have_failed(&rig.call("start").must().text);
-        siege.must_have_failed(&rig.call("stop").must().saying("has stopped").text);
-        rig.call("start").must();
-        siege.must_have_failed(&rig.force().must().saying("has stopped").text);
-        drop(siege);
+        run_lifecycle(&mut rig, process);
+        let mut attacker = Attacker::set_up(rig.host, "www-data", process);
+        attacker.plant_as_other_user("ln -s \"$ROOTS\" /run/lock/apache2");
+        attacker.plant_state_files();
+        attacker.assert_attack_failed(&rig.call("start").assert_success().text);
+        attacker.assert_attack_failed(
+            &rig.call("stop")
+                .assert_success()
+                .assert_contains("has stopped")
+                .text,
+        );
+        rig.call("start").assert_success();
+        attacker.assert_attack_failed(
+            &rig.force_stop()
+                .assert_success()
+                .assert_contains("has stopped")
+                .text,
+        );
+        drop(attacker);
         rig.set("CHECK_SECONDS", "1");
-        rig.call("start").must();
+        rig.call("start").assert_success();
         rig.signal("STOP", &rig.processes(process));
-        rig.call("check-http").must_fail().saying("within 1 s");
-        rig.force().must();
-        rig.must_not_run(process);
+        rig.call("check-http")
+            .assert_failure()
+            .assert_contains("within 1 s");
+        rig.force_stop().assert_success();
+        rig.assert_not_running(process);
         fs::write(&file, "nonsense\n").unwrap();
         rig.call("start")
-            .must_fail()
-            .saying("does not accept its configuration");
-        rig.must_not_run(process);
+            .assert_failure()
+            .assert_contains("does not accept its configuration");
+        rig.assert_not_running(process);
     });
 }
 
-fn whole_life(rig: &mut Rig<'_>, process: &str) {
-    rig.call("check-http").must_fail();
-    rig.call("start").must().saying("is ready");
-    rig.call("check-http").must();
-    rig.call("start").must().saying("already running");
+fn run_lifecycle(rig: &mut Rig<'_>, process: &str) {
+    rig.call("check-http").assert_failure();
+    rig.call("start")
+        .assert_success()
+        .assert_contains("is ready");
+    rig.call("check-http").assert_success();
+    rig.call("start")
+        .assert_success()
+        .assert_contains("already running");
     rig.set("CHECK_URL", "http://127.0.0.1:8080/broken");
-    rig.call("check-http").must_fail().saying("503");
+    rig.call("check-http")
+        .assert_failure()
+        .assert_contains("503");
     rig.set("CHECK_URL", "http://127.0.0.1:8080/");
-    rig.call("stop").must();
-    rig.must_not_run(process);
-    rig.call("stop").must().saying("is not running");
-    // Workers outlive a master that was killed, and keep its port.
-    rig.call("start").must();
+    rig.call("stop").assert_success();
+    rig.assert_not_running(process);
+    rig.call("stop")
+        .assert_success()
+        .assert_contains("is not running");
+    // Workers outlive a killed master and keep its port open.
+    rig.call("start").assert_success();
     let master = *rig.processes(process).iter().min().unwrap();
     rig.signal("KILL", &[master]);
-    wait_for(crate::PATIENCE, || {
+    wait_for(crate::WAIT_TIMEOUT, || {
         (!rig.processes(process).contains(&master)).then_some(())
     })
-    .expect("the master ends");
-    rig.call("start").must();
-    rig.call("check-http").must();
-    rig.force().must();
-    rig.must_not_run(process);
+    .expect("the master exits");
+    rig.call("start").assert_success();
+    rig.call("check-http").assert_success();
+    rig.force_stop().assert_success();
+    rig.assert_not_running(process);
 }
 
 #[test]
-fn nginx_lives_and_dies() {
-    story("nginx", "nginx", nginx);
+fn nginx_start_check_and_stop() {
+    test_web_module("nginx", "nginx", nginx_config);
 }
 
 #[test]
-fn apache_lives_and_dies() {
-    story("apache", "apache2", apache);
+fn apache_start_check_and_stop() {
+    test_web_module("apache", "apache2", apache_config);
 }

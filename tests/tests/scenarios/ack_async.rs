@@ -1,17 +1,17 @@
-//! `--ack async`: a flush waits for this node's disk only. What the other one lacks when it takes over is the end, and it is kept aside
-//! on the node that had it.
+//! `--ack async`: a flush waits only for the local disk. After a takeover, the new primary lacks
+//! only the most recent writes, which are saved as a conflict copy on the old one.
 
 use crate::{LIMIT, THREADS, WORK};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
-use tests::engine::Start;
+use tests::engine::EngineBuilder;
 use tests::lab::{Lab, scenario};
-use tests::ledger::{Run, check_final, read_all};
+use tests::ledger::{Workload, check_final, read_all};
 use tests::pair::{PORT, Pair};
 use tests::rng::{Rng, seed};
 
-fn in_sync(lab: &std::sync::Arc<Lab>) -> Pair {
+fn start_pair(lab: &std::sync::Arc<Lab>) -> Pair {
     let mut pair = Pair::prepare(lab);
     pair.secondary = Some(pair.receive().spawn());
     pair.secondary().wait_ready();
@@ -26,84 +26,91 @@ fn in_sync(lab: &std::sync::Arc<Lab>) -> Pair {
 }
 
 #[test]
-fn what_was_flushed_and_never_arrived_is_kept_aside() {
+fn unreplicated_flushed_write_becomes_conflict_copy() {
     scenario("ack-async-kept", LIMIT, |lab| {
-        let mut pair = in_sync(lab);
+        let mut pair = start_pair(lab);
         fs::write(pair.mounted().join("before"), "there").expect("write");
         pair.sync();
-        pair.b.deafen(pair.link.second.0);
+        pair.b.block_incoming(pair.link.second.0);
         let mut file = File::create(pair.mounted().join("late")).expect("create");
         file.write_all(b"flushed here").expect("write");
-        file.sync_all().expect("a flush that waits for nobody");
+        file.sync_all()
+            .expect("the flush does not wait for the secondary");
         drop(file);
-        pair.primary.take().expect("runs").kill();
-        pair.secondary.take().expect("runs").kill();
+        pair.primary.take().expect("the engine is running").kill();
+        pair.secondary.take().expect("the engine is running").kill();
         assert!(!pair.replica().join("late").exists());
 
-        // By hand: the other one goes on, and this one returns.
-        pair.b.undeafen(pair.link.second.0);
-        let at = pair.link.first_socket(PORT).to_string();
-        let named = |start: Start| {
-            start
+        // Fail over manually: the secondary becomes primary, and the old primary returns as
+        // secondary.
+        pair.b.unblock_incoming(pair.link.second.0);
+        let address = pair.link.first_socket(PORT).to_string();
+        let with_common_args = |builder: EngineBuilder| {
+            builder
                 .args(["--name", "pair"])
                 .args([Path::new("--key"), &pair.key])
         };
-        let leads =
-            named(Start::under(&pair.b, &[], "mount", &pair.dir_b).args(["--to", &at, "--alone"]))
-                .spawn();
-        leads.wait_ready();
+        let new_primary = with_common_args(
+            EngineBuilder::with_wrapper(&pair.b, &[], "mount", &pair.dir_b)
+                .args(["--to", &address, "--alone"]),
+        )
+        .spawn();
+        new_primary.wait_ready();
         fs::write(pair.replica().join("after"), "it went on").expect("write");
-        let follows =
-            named(Start::under(&pair.a, &[], "receive", &pair.dir_a).args(["--listen", &at]))
-                .spawn();
-        follows.wait_ready();
-        follows.wait_state("SECOND", "uptodate");
+        let new_secondary = with_common_args(
+            EngineBuilder::with_wrapper(&pair.a, &[], "receive", &pair.dir_a)
+                .args(["--listen", &address]),
+        )
+        .spawn();
+        new_secondary.wait_ready();
+        new_secondary.wait_state("SECOND", "uptodate");
         assert!(!pair.mounted().join("late").exists() && pair.mounted().join("after").exists());
-        let kept = fs::read_dir(pair.dir_a.join(".understudy/kept"))
-            .expect("something is kept")
+        let conflict_copy = fs::read_dir(pair.dir_a.join(".understudy/kept"))
+            .expect("the conflict copy directory exists")
             .flatten()
             .next()
-            .expect("a tree");
+            .expect("a conflict copy exists");
         assert_eq!(
-            fs::read_to_string(kept.path().join("tree/late")).expect("kept"),
+            fs::read_to_string(conflict_copy.path().join("tree/late"))
+                .expect("read the conflict copy"),
             "flushed here"
         );
     });
 }
 
 #[test]
-fn a_cut_takes_only_the_end() {
+fn primary_failure_loses_only_latest_writes() {
     scenario("ack-async-cut", LIMIT, |lab| {
         let mut rng = Rng::new(seed("ack-async-cut"));
         for _ in 0..3 {
-            let mut pair = in_sync(lab);
-            let run = Run::start(&pair.mounted(), THREADS, rng.number(), true);
-            run.wait_acknowledged(200 + rng.below(2000), WORK);
+            let mut pair = start_pair(lab);
+            let workload = Workload::start(&pair.mounted(), THREADS, rng.next_u64(), true);
+            workload.wait_acknowledged(200 + rng.below(2000), WORK);
             pair.a.power_off();
-            let notes = run.after_crash();
+            let history = workload.stop_after_crash();
             pair.secondary().wait_state("WAIT", "uptodate");
-            let verdict = check_final(&notes, &read_all(&pair.replica(), THREADS));
-            assert!(verdict.disorder.is_empty(), "{verdict:?}");
+            let result = check_final(&history, &read_all(&pair.replica(), THREADS));
+            assert!(result.violations.is_empty(), "{result:?}");
             eprintln!(
-                "{} registers of {} operations lack their end",
-                verdict.lost.len(),
-                verdict.acknowledged
+                "{} registers lack their latest writes, out of {} operations",
+                result.lost.len(),
+                result.acknowledged
             );
-            pair.secondary.take().expect("runs").stop();
+            pair.secondary.take().expect("the engine is running").stop();
             lab.clear();
         }
     });
 }
 
-/// Whoever takes over after an orderly end lacks nothing.
+/// After a clean shutdown, the secondary has all acknowledged writes.
 #[test]
-fn an_end_in_order_takes_nothing() {
+fn clean_shutdown_loses_nothing() {
     scenario("ack-async-leaves", LIMIT, |lab| {
-        let mut pair = in_sync(lab);
-        let run = Run::start(&pair.mounted(), THREADS, seed("ack-async-leaves"), true);
-        run.wait_acknowledged(500, WORK);
-        let notes = run.stop();
-        pair.primary.take().expect("runs").stop();
-        check_final(&notes, &read_all(&pair.replica(), THREADS)).must_be_clean();
+        let mut pair = start_pair(lab);
+        let workload = Workload::start(&pair.mounted(), THREADS, seed("ack-async-leaves"), true);
+        workload.wait_acknowledged(500, WORK);
+        let history = workload.stop();
+        pair.primary.take().expect("the engine is running").stop();
+        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
     });
 }

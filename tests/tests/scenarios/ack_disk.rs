@@ -3,12 +3,12 @@
 use crate::{LIMIT, THREADS, WORK};
 use std::time::{Duration, Instant};
 use tests::lab::scenario;
-use tests::ledger::{Run, check_final, read_all};
+use tests::ledger::{Workload, check_final, read_all};
 use tests::pair::Pair;
 use tests::rng::seed;
 
 #[test]
-fn ack_disk() {
+fn ack_disk_replicates_all_acknowledged_writes() {
     scenario("ack-disk", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(pair.receive().spawn());
@@ -16,10 +16,10 @@ fn ack_disk() {
         pair.primary = Some(pair.mount().args(["--ack", "disk"]).spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let run = Run::start(&pair.mounted(), THREADS, seed("ack-disk"), false);
-        run.wait_acknowledged(200, WORK);
-        let notes = run.stop();
-        check_final(&notes, &read_all(&pair.replica(), THREADS)).must_be_clean();
+        let workload = Workload::start(&pair.mounted(), THREADS, seed("ack-disk"), false);
+        workload.wait_acknowledged(200, WORK);
+        let history = workload.stop();
+        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
         pair.finish();
     });
 }

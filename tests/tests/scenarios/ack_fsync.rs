@@ -1,17 +1,18 @@
-//! `--ack fsync`: a change is answered when it is on its way, a flush when everything up to it is on both nodes.
+//! `--ack fsync`: a write is acknowledged once it is queued for sending, and a flush once both
+//! nodes have everything before it.
 
 use crate::{LIMIT, THREADS, WORK};
 use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
-use tests::engine::{PATIENCE, command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
 use tests::lab::{Lab, scenario};
-use tests::ledger::{Run, check_ahead, check_final, check_live, read_all};
+use tests::ledger::{Workload, check_final, check_live, check_write_behind, read_all};
 use tests::pair::Pair;
 use tests::rng::{Rng, seed};
 
-fn in_sync(lab: &Arc<Lab>, options: &[&str]) -> Pair {
+fn start_pair(lab: &Arc<Lab>, options: &[&str]) -> Pair {
     let mut pair = Pair::prepare(lab);
     pair.secondary = Some(pair.receive().args(options).spawn());
     pair.secondary().wait_ready();
@@ -21,8 +22,8 @@ fn in_sync(lab: &Arc<Lab>, options: &[&str]) -> Pair {
     pair
 }
 
-/// Of the primary, from `status`.
-fn figure(pair: &Pair, name: &str) -> f64 {
+/// Returns one of the primary's counters, from `status`.
+fn counter(pair: &Pair, name: &str) -> f64 {
     let output = command(&pair.a)
         .args(["status", "pair", "--json"])
         .output()
@@ -34,22 +35,24 @@ fn figure(pair: &Pair, name: &str) -> f64 {
 }
 
 #[test]
-fn only_a_flush_waits() {
+fn only_flush_waits_for_secondary() {
     scenario("ack-fsync-waits", LIMIT, |lab| {
-        let pair = in_sync(lab, &["--peer-timeout", "60s"]);
+        let pair = start_pair(lab, &["--peer-timeout", "60s"]);
         let mut file = File::create(pair.mounted().join("file")).expect("create");
         pair.secondary().freeze();
         file.write_all(b"on its way").expect("write");
-        assert!(figure(&pair, "on_way_operations") >= 1.0 && figure(&pair, "on_way_bytes") >= 10.0);
-        let written = figure(&pair, "sequence");
+        assert!(
+            counter(&pair, "on_way_operations") >= 1.0 && counter(&pair, "on_way_bytes") >= 10.0
+        );
+        let written = counter(&pair, "sequence");
         let flush = std::thread::spawn(move || file.sync_all());
-        wait_for(PATIENCE, || {
-            (figure(&pair, "sequence") > written).then_some(())
+        wait_for(DEFAULT_TIMEOUT, || {
+            (counter(&pair, "sequence") > written).then_some(())
         })
         .expect("the flush is sent");
         assert!(
             !flush.is_finished(),
-            "it was answered by a node that does not run"
+            "the flush completed although the secondary is frozen"
         );
         pair.secondary().thaw();
         flush.join().expect("no panic").expect("fsync");
@@ -57,111 +60,119 @@ fn only_a_flush_waits() {
     });
 }
 
-/// Neither memory nor what a crash may take grows: after a second the writer waits.
+/// Writers block once the replication lag reaches one second, which bounds both memory use and the
+/// loss in a crash.
 #[test]
-fn who_is_too_far_ahead_waits() {
+fn writers_block_when_lag_exceeds_limit() {
     scenario("ack-fsync-ahead", LIMIT, |lab| {
-        let pair = in_sync(lab, &["--peer-timeout", "60s"]);
-        let run = Run::start(&pair.mounted(), THREADS, seed("ack-fsync-ahead"), false);
-        run.wait_acknowledged(200, WORK);
+        let pair = start_pair(lab, &["--peer-timeout", "60s"]);
+        let workload = Workload::start(&pair.mounted(), THREADS, seed("ack-fsync-ahead"), false);
+        workload.wait_acknowledged(200, WORK);
         pair.secondary().freeze();
         let wait_age = |age: f64| {
-            wait_for(PATIENCE, || {
-                (figure(&pair, "on_way_milliseconds") > age * 1000.0).then_some(())
+            wait_for(DEFAULT_TIMEOUT, || {
+                (counter(&pair, "on_way_milliseconds") > age * 1000.0).then_some(())
             })
-            .expect("it gets older")
+            .expect("the replication lag grows")
         };
         wait_age(3.0);
-        let answered = run.acknowledged();
+        let acknowledged = workload.acknowledged();
         wait_age(4.0);
-        assert_eq!(run.acknowledged(), answered, "somebody still writes ahead");
+        assert_eq!(
+            workload.acknowledged(),
+            acknowledged,
+            "writes must block while the lag exceeds its limit"
+        );
         pair.secondary().thaw();
-        run.wait_acknowledged(answered + 200, WORK);
-        let notes = run.stop();
+        workload.wait_acknowledged(acknowledged + 200, WORK);
+        let history = workload.stop();
         pair.sync();
-        check_final(&notes, &read_all(&pair.replica(), THREADS)).must_be_clean();
+        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
         pair.finish();
     });
 }
 
 #[test]
-fn a_reader_on_the_secondary_sees_a_prefix() {
+fn reader_on_secondary_sees_consistent_prefix() {
     scenario("ack-fsync-live", LIMIT, |lab| {
-        let pair = in_sync(lab, &[]);
-        let run = Run::start(&pair.mounted(), THREADS, seed("ack-fsync-live"), true);
+        let pair = start_pair(lab, &[]);
+        let workload = Workload::start(&pair.mounted(), THREADS, seed("ack-fsync-live"), true);
         for round in 1..=60 {
-            run.wait_acknowledged(round * 60, WORK);
-            let seen = read_all(&pair.replica(), THREADS);
-            check_live(&run.notes(), &seen).must_be_clean();
+            workload.wait_acknowledged(round * 60, WORK);
+            let observed = read_all(&pair.replica(), THREADS);
+            check_live(&workload.history(), &observed).assert_clean();
         }
-        run.stop();
+        workload.stop();
         pair.finish();
     });
 }
 
 #[test]
-fn a_cut_at_any_moment_takes_only_the_end() {
+fn primary_failure_loses_only_unflushed_suffix() {
     scenario("ack-fsync-cut", LIMIT, |lab| {
         let mut rng = Rng::new(seed("ack-fsync-cut"));
         let mut missing = 0;
         for round in 0..5 {
-            let mut pair = in_sync(lab, &[]);
-            let run = Run::start(&pair.mounted(), THREADS, rng.number(), true);
-            run.wait_acknowledged(200 + rng.below(2000), WORK);
-            // Not on an event of the run: the cut is to hit operations in flight.
+            let mut pair = start_pair(lab, &[]);
+            let workload = Workload::start(&pair.mounted(), THREADS, rng.next_u64(), true);
+            workload.wait_acknowledged(200 + rng.below(2000), WORK);
+            // Sleep for a random time, so that the failure hits operations in flight.
             std::thread::sleep(Duration::from_micros(rng.below(3000)));
             pair.a.power_off();
-            let notes = run.after_crash();
+            let history = workload.stop_after_crash();
             pair.secondary().wait_state("WAIT", "uptodate");
-            let seen = read_all(&pair.replica(), THREADS);
-            let verdict = check_ahead(&notes, &seen);
-            verdict.must_be_clean();
-            missing += check_final(&notes, &seen).lost.len();
-            pair.secondary.take().expect("runs").stop();
+            let observed = read_all(&pair.replica(), THREADS);
+            let result = check_write_behind(&history, &observed);
+            result.assert_clean();
+            missing += check_final(&history, &observed).lost.len();
+            pair.secondary.take().expect("the engine is running").stop();
             eprintln!(
-                "round {round}: {} were to be there, and are",
-                verdict.acknowledged
+                "round {round}: all {} required operations are present",
+                result.acknowledged
             );
             lab.clear();
         }
-        eprintln!("{missing} registers lacked their end");
+        eprintln!("{missing} registers lacked their latest writes");
     });
 }
 
-/// Whoever takes over after an orderly end lacks nothing, flushed or not.
+/// After a clean shutdown, the secondary has all acknowledged writes, whether flushed or not.
 #[test]
-fn an_end_in_order_takes_nothing() {
+fn clean_shutdown_loses_nothing() {
     scenario("ack-fsync-leaves", LIMIT, |lab| {
         for round in 0..3 {
-            let mut pair = in_sync(lab, &[]);
-            let run = Run::start(
+            let mut pair = start_pair(lab, &[]);
+            let workload = Workload::start(
                 &pair.mounted(),
                 THREADS,
                 seed("ack-fsync-leaves") + round,
                 false,
             );
-            run.wait_acknowledged(500, WORK);
-            let notes = run.stop();
-            pair.primary.take().expect("runs").stop();
-            check_final(&notes, &read_all(&pair.replica(), THREADS)).must_be_clean();
-            pair.secondary.take().expect("runs").stop();
+            workload.wait_acknowledged(500, WORK);
+            let history = workload.stop();
+            pair.primary.take().expect("the engine is running").stop();
+            check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
+            pair.secondary.take().expect("the engine is running").stop();
             lab.clear();
         }
     });
 }
 
-/// It lacks what was answered, so it is recorded as outdated before the end is one in order.
+/// The secondary lacks acknowledged writes, so the primary must record it as outdated before it can
+/// shut down cleanly.
 #[test]
-fn a_secondary_that_does_not_answer_is_not_left_in_sync() {
+fn shutdown_outdates_unresponsive_secondary() {
     scenario("ack-fsync-lacks", LIMIT, |lab| {
-        let mut pair = in_sync(lab, &[]);
+        let mut pair = start_pair(lab, &[]);
         pair.secondary().freeze();
         let mark = pair.primary().mark();
         std::fs::write(pair.mounted().join("file"), "on its way").expect("write");
-        let mut primary = pair.primary.take().expect("runs");
+        let mut primary = pair.primary.take().expect("the engine is running");
         primary.stop();
-        // Its last lines may be read after its end.
-        primary.wait_since(mark, "ALONE", PATIENCE, |said| said.is_state("ALONE"));
+        // The last output lines may be read after the engine has exited.
+        primary.wait_since(mark, "ALONE", DEFAULT_TIMEOUT, |event| {
+            event.is_state("ALONE")
+        });
         pair.secondary().thaw();
         pair.primary = Some(pair.mount().args(["--ack", "fsync"]).spawn());
         pair.wait_in_sync();

@@ -4,7 +4,7 @@ use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use tests::engine::{PATIENCE, command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
 use tests::fault_injection::loop_disk::LoopDisk;
 use tests::files::pattern;
 use tests::hosts::Host;
@@ -21,7 +21,7 @@ fn with_unflushed_file(lab: &Arc<Lab>, ack: &str, exit_at: &str) -> (Pair, LoopD
     let disk = LoopDisk::create(a.dir.join("disk"), 64);
     disk.mount(&a);
     let (dir_a, dir_b) = (disk.mount_point().join("data"), b.dir.join("data"));
-    let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+    let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
     pair.secondary = Some(pair.receive().spawn());
     pair.secondary().wait_ready();
     let mount = pair.mount().args(["--ack", ack]);
@@ -30,7 +30,7 @@ fn with_unflushed_file(lab: &Arc<Lab>, ack: &str, exit_at: &str) -> (Pair, LoopD
     pair.wait_in_sync();
     fs::write(pair.mounted().join("unflushed"), CONTENT).expect("write a file");
     let is_replicated = || fs::read(pair.replica().join("unflushed")).ok()?.pop();
-    wait_for(PATIENCE, is_replicated).expect("the secondary receives the file");
+    wait_for(DEFAULT_TIMEOUT, is_replicated).expect("the secondary receives the file");
     (pair, disk)
 }
 
@@ -48,7 +48,7 @@ fn a_remounted_primary_does_not_overwrite_the_secondary() {
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         remount(&pair, &disk);
-        pair.mount().spawn().must_refuse(&["here only"]);
+        pair.mount().spawn().assert_refuses(&["only here"]);
         let content = fs::read_to_string(pair.replica().join("unflushed"));
         assert_eq!(content.expect("read the file"), CONTENT);
     });
@@ -61,7 +61,7 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
         let (mut pair, disk) = with_unflushed_file(lab, "memory", "alone-after-identity:1");
         pair.secondary.take().expect("the secondary runs").stop();
         let mut primary = pair.primary.take().expect("the primary runs");
-        primary.wait_exit(PATIENCE);
+        primary.wait_exit(DEFAULT_TIMEOUT);
         disk.shut_down(&pair.a);
         remount(&pair, &disk);
         pair.start();
@@ -128,7 +128,7 @@ fn a_primary_stays_suspect_after_a_writeback_error_and_a_resync() {
         let (a, b) = (lab.host("a"), lab.host("b"));
         shell(&a, CREATE_THIN_DISK);
         let (dir_a, dir_b) = (a.dir.join("disk/data"), b.dir.join("data"));
-        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start_with(&["--ack", "memory"]);
         let content = pattern(4 << 20);
         fs::write(pair.mounted().join("file"), "").expect("create the file");
@@ -146,7 +146,7 @@ fn a_primary_stays_suspect_after_a_writeback_error_and_a_resync() {
         pair.secondary().wait_ready();
         pair.wait_in_sync();
         pair.primary.take().expect("the primary runs").stop();
-        pair.mount().spawn().must_refuse(&["here only"]);
+        pair.mount().spawn().assert_refuses(&["only here"]);
         let replica = fs::read(pair.replica().join("file")).expect("read the file");
         assert!(replica == content, "the secondary's copy differs");
     });
@@ -159,7 +159,7 @@ fn a_resync_rewrites_what_the_secondary_failed_to_write_back() {
         let (a, b) = (lab.host("a"), lab.host("b"));
         shell(&b, CREATE_THIN_DISK);
         let (dir_a, dir_b) = (a.dir.join("data"), b.dir.join("disk/data"));
-        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start_with(&["--ack", "memory"]);
         let content = pattern(4 << 20);
         fs::write(pair.mounted().join("file"), "").expect("create the file");

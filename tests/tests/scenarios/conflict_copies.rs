@@ -3,7 +3,7 @@
 use crate::LIMIT;
 use std::fs;
 use std::path::Path;
-use tests::engine::{PATIENCE, command};
+use tests::engine::{DEFAULT_TIMEOUT, command};
 use tests::lab::scenario;
 use tests::pair::Pair;
 use tests::survivors::{Versions, conflict_copies, write_files};
@@ -12,7 +12,7 @@ use tests::survivors::{Versions, conflict_copies, write_files};
 fn prepare_first_start(pair: &Pair) -> Versions {
     write_files(&pair.dir_a, "primary", &["shared"]);
     write_files(&pair.dir_b, "secondary", &["shared", "dir/one", "dir/two"]);
-    Versions::of(&pair.dir_b)
+    Versions::read(&pair.dir_b)
 }
 
 fn complete_first_start(pair: &mut Pair) {
@@ -39,7 +39,7 @@ fn a_pending_move_cannot_be_removed() {
             .spawn();
         secondary.wait_ready();
         let mut primary = pair.mount().spawn();
-        secondary.wait_exit(PATIENCE);
+        secondary.wait_exit(DEFAULT_TIMEOUT);
         primary.kill();
 
         let mut secondary = pair.receive().spawn();

@@ -1,47 +1,48 @@
-//! Start alone, be joined, lose the secondary, change everything, be joined again.
+//! The primary starts degraded, is joined by a secondary, loses it, makes every kind of change and
+//! is joined again.
 
 use crate::LIMIT;
 use std::fs;
-use tests::files::{pattern, varied_tree};
+use tests::files::{create_varied_tree, pattern};
 use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn degrade_and_return() {
+fn changes_made_while_degraded_are_resynced() {
     scenario("degrade", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.primary = Some(pair.mount().args(["--alone"]).spawn());
         pair.primary().wait_ready();
         pair.primary().wait_state("ALONE", "uptodate");
         fs::create_dir(pair.mounted().join("tree")).expect("create");
-        varied_tree(&pair.mounted().join("tree"));
-        pair.secondary_returns();
-        pair.must_be_equal();
+        create_varied_tree(&pair.mounted().join("tree"));
+        pair.restart_secondary();
+        pair.assert_equal();
 
         pair.lose_secondary();
         let root = pair.mounted();
         fs::rename(root.join("tree"), root.join("moved")).expect("rename");
         fs::remove_file(root.join("moved/plain")).expect("remove");
-        fs::create_dir(root.join("moved/plain")).expect("a directory where a file was");
+        fs::create_dir(root.join("moved/plain")).expect("replace a file with a directory");
         fs::hard_link(root.join("moved/xattr"), root.join("moved/empty/second")).expect("link");
         fs::write(root.join("moved/big"), pattern(300_000)).expect("rewrite");
-        varied_tree(&root.join("again"));
-        pair.secondary_returns();
+        create_varied_tree(&root.join("again"));
+        pair.restart_secondary();
         pair.finish();
     });
 }
 
 #[test]
-fn without_alone_the_primary_waits() {
+fn primary_waits_for_secondary_without_alone_option() {
     scenario("waits", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_state("WAIT", "uptodate");
         let ready = pair
             .primary()
-            .said_since(0)
-            .contains(&tests::engine::Said::Ready);
-        assert!(!ready, "ready without a secondary");
+            .events_since(0)
+            .contains(&tests::engine::OutputEvent::Ready);
+        assert!(!ready, "the primary became ready without a secondary");
         pair.secondary = Some(pair.receive().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();

@@ -1,5 +1,6 @@
-//! A program writes around the page cache, by native AIO, while others read the same file through it. When all have stopped, the
-//! kernel had kept old pages: backups and a restarted application read them.
+//! Regression test: one program writes with `O_DIRECT` and native AIO while others read the same
+//! file through the page cache. The kernel kept stale pages afterwards, which backups and a
+//! restarted application then read.
 
 use crate::LIMIT;
 use std::fs;
@@ -8,22 +9,22 @@ use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn readers_never_keep_what_a_direct_write_replaced() {
+fn direct_writes_leave_no_stale_cached_pages() {
     scenario("direct-writes", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         let file = pair.mounted().join("file");
         fs::write(&file, vec![0; 4 << 20]).expect("write");
         for round in 1..=8 {
-            let ended = AtomicBool::new(false);
+            let finished = AtomicBool::new(false);
             std::thread::scope(|threads| {
                 for _ in 0..3 {
                     threads.spawn(|| {
-                        while !ended.load(SeqCst) {
+                        while !finished.load(SeqCst) {
                             fs::read(&file).expect("read");
                         }
                     });
                 }
-                let words = [
+                let args = [
                     "--name=direct",
                     "--ioengine=libaio",
                     "--direct=1",
@@ -36,12 +37,12 @@ fn readers_never_keep_what_a_direct_write_replaced() {
                 let output = pair
                     .a
                     .command("fio")
-                    .args(words)
+                    .args(args)
                     .args([&seed, "--refill_buffers"])
                     .arg("--filename")
                     .arg(pair.dir_a.join("file"))
                     .output();
-                ended.store(true, SeqCst);
+                finished.store(true, SeqCst);
                 let output = output.expect("run fio");
                 assert!(
                     output.status.success(),
@@ -49,16 +50,16 @@ fn readers_never_keep_what_a_direct_write_replaced() {
                     String::from_utf8_lossy(&output.stderr)
                 );
             });
-            let (here, there) = (
+            let (on_mount, on_replica) = (
                 fs::read(&file).expect("read"),
                 fs::read(pair.replica().join("file")).expect("read"),
             );
-            let old = here
+            let stale_pages = on_mount
                 .chunks(4096)
-                .zip(there.chunks(4096))
-                .filter(|(here, there)| here != there)
+                .zip(on_replica.chunks(4096))
+                .filter(|(on_mount, on_replica)| on_mount != on_replica)
                 .count();
-            assert_eq!(old, 0, "pages with old data after round {round}");
+            assert_eq!(stale_pages, 0, "stale pages after round {round}");
         }
         pair.finish();
     });

@@ -1,4 +1,5 @@
-//! A directory that processes work in is not mounted over: they would write past the replication.
+//! The engine refuses to mount over a directory that is in use, because its users would bypass
+//! replication.
 
 use crate::LIMIT;
 use std::process::{Child, Stdio};
@@ -7,8 +8,8 @@ use tests::hosts::only_child;
 use tests::lab::scenario;
 use tests::pair::Pair;
 
-/// A process on host `a` that has a file of the directory open for writing.
-fn hold(pair: &Pair) -> Child {
+/// Starts a process on host `a` that has a file in the directory open for writing.
+fn spawn_holder(pair: &Pair) -> Child {
     let script = format!(
         "exec 3>>{}; exec sleep 1000",
         pair.dir_a.join("open").display()
@@ -26,13 +27,13 @@ fn hold(pair: &Pair) -> Child {
 }
 
 #[test]
-fn directory_in_use() {
+fn mount_refuses_directory_in_use() {
     scenario("in-use", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        let mut holder = hold(&pair);
+        let mut holder = spawn_holder(&pair);
         let pid = only_child(holder.id()).expect("nsenter forks");
         let inner =
-            std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the holder lives");
+            std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the holder is running");
         let inner = inner
             .lines()
             .find(|line| line.starts_with("NSpid"))
@@ -41,7 +42,7 @@ fn directory_in_use() {
         let inner = inner.split_whitespace().last().expect("a number");
         let receive = pair.receive().spawn();
         receive.wait_ready();
-        pair.mount().spawn().must_refuse(&["use", inner]);
+        pair.mount().spawn().assert_refuses(&["use", inner]);
 
         tests::hosts::kill(pid, rustix::process::Signal::KILL);
         let _ = holder.wait();
@@ -54,22 +55,22 @@ fn directory_in_use() {
 }
 
 #[test]
-fn a_directory_in_use_is_reported_at_the_end() {
+fn directory_in_use_is_reported_at_shutdown() {
     scenario("in-use-at-end", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
-        let mut holder = hold(&pair);
+        let mut holder = spawn_holder(&pair);
         tests::hosts::kill(pair.primary().pid(), rustix::process::Signal::TERM);
-        let told = wait_for(tests::engine::PATIENCE, || {
-            let said = format!(
+        let reported = wait_for(tests::engine::DEFAULT_TIMEOUT, || {
+            let output = format!(
                 "{:?} {}",
-                pair.primary().said_since(0),
+                pair.primary().events_since(0),
                 pair.primary().stderr()
             );
-            said.contains("use").then_some(())
+            output.contains("use").then_some(())
         });
         assert!(
-            told.is_some(),
-            "nobody says who holds the directory: {}",
+            reported.is_some(),
+            "the process that holds the directory was not reported: {}",
             pair.primary().stderr()
         );
         pair.a.power_off();

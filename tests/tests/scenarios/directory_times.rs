@@ -1,5 +1,6 @@
-//! Names are made and removed in a directory while others look at it. The kernel kept attributes that were asked for before a change
-//! and came after it: the mount showed an older modification time than both disks, for a day.
+//! Regression test: entries are created and removed in a directory while another thread calls stat
+//! on it. The kernel cached attributes that were requested before a change and delivered after it,
+//! so the mount showed a stale modification time for a day.
 
 use crate::LIMIT;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -11,32 +12,33 @@ use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn a_directory_never_shows_what_it_was_before_a_change() {
+fn directory_attributes_are_never_stale_after_change() {
     scenario("directory-times", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        // The sooner a change is answered, the more often it overtakes.
+        // Early acknowledgement makes it more likely that a change overtakes the stat reply.
         pair.start_with(&["--ack", "fsync"]);
         let dir = pair.mounted().join("dir");
         fs::create_dir(&dir).expect("create");
-        // Links come with the time, and unlike that they are different after each change.
-        let links = |dir: &Path| fs::metadata(dir).expect("look").nlink();
-        // 1 where the file system does not count them.
+        // Check the link count. It is cached together with the time, but differs after every
+        // change.
+        let links = |dir: &Path| fs::metadata(dir).expect("stat").nlink();
+        // The count is 1 on file systems that do not count subdirectories.
         let empty = links(&dir);
         let stale = (0..2000).filter(|round| {
-            let (together, child) = (Barrier::new(2), dir.join("child"));
+            let (barrier, child) = (Barrier::new(2), dir.join("child"));
             std::thread::scope(|threads| {
                 threads.spawn(|| {
-                    together.wait();
-                    // As any stat does after a listing.
+                    barrier.wait();
+                    // Force a request, as any stat does after a listing.
                     statx(
                         CWD,
                         &dir,
                         AtFlags::STATX_FORCE_SYNC,
                         StatxFlags::BASIC_STATS,
                     )
-                    .expect("look");
+                    .expect("stat");
                 });
-                together.wait();
+                barrier.wait();
                 if round % 2 == 0 {
                     fs::create_dir(child)
                 } else {
@@ -49,7 +51,7 @@ fn a_directory_never_shows_what_it_was_before_a_change() {
         assert_eq!(
             stale.count(),
             0,
-            "changes after which the directory looked as before"
+            "changes after which the directory's attributes were stale"
         );
         pair.finish();
     });

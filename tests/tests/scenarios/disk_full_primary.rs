@@ -1,4 +1,4 @@
-//! The primary's disk is full: the application is told so, and both replicas stay equal.
+//! The primary's disk is full. The application gets `ENOSPC`, and both replicas stay equal.
 
 use crate::LIMIT;
 use rustix::fs::FallocateFlags;
@@ -6,17 +6,17 @@ use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
-use tests::engine::{PATIENCE, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, wait_for};
 use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn disk_full_primary() {
+fn full_primary_disk_returns_enospc_and_stays_in_sync() {
     scenario("disk-full-primary", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let dir_a = a.small_disk("disk", "ext4", 96).join("data");
         let dir_b = b.dir.join("data");
-        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         let mark = pair.primary().mark();
 
@@ -30,16 +30,17 @@ fn disk_full_primary() {
         let small = (0..100_000)
             .map(|n| fs::write(pair.mounted().join(format!("small{n}")), vec![1; 8192]));
         let error = small.take_while(|result| result.is_ok()).count();
-        assert!(error < 100_000, "a full disk took 100,000 files");
+        assert!(error < 100_000, "a full disk accepted 100,000 files");
         drop(big);
-        pair.must_be_equal();
+        pair.assert_equal();
 
-        fs::remove_file(pair.mounted().join("big")).expect("room can be made");
-        fs::write(pair.mounted().join("after"), vec![3; 1 << 20]).expect("there is room again");
-        let said = pair.primary().said_since(mark);
+        fs::remove_file(pair.mounted().join("big")).expect("remove a file to free space");
+        fs::write(pair.mounted().join("after"), vec![3; 1 << 20])
+            .expect("write after freeing space");
+        let events = pair.primary().events_since(mark);
         assert!(
-            !said.iter().any(|said| said.is_state("ALONE")),
-            "the primary's error dropped the secondary: {said:?}"
+            !events.iter().any(|events| events.is_state("ALONE")),
+            "an error on the primary disconnected the secondary: {events:?}"
         );
         pair.finish();
     });
@@ -56,7 +57,7 @@ fn failed_calls_leave_mount_and_both_copies_equal() {
                 a.small_disk("disk", kind, megabytes).join("data"),
                 b.dir.join("data"),
             );
-            let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+            let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
             pair.start();
             let mark = pair.primary().mark();
             let create = |name: &str| File::create_new(pair.mounted().join(name)).expect("create");
@@ -79,13 +80,13 @@ fn failed_calls_leave_mount_and_both_copies_equal() {
 
             // The pages of a failed write are dropped just after the call returns.
             let read = |dir: &std::path::Path| fs::read(dir.join("sparse")).expect("read");
-            wait_for(PATIENCE, || {
+            wait_for(DEFAULT_TIMEOUT, || {
                 (read(&pair.mounted()) == read(&pair.replica())).then_some(())
             })
             .expect("the mount returns data that was not stored");
             drop((zeroed, sparse, filler));
             fs::remove_file(pair.mounted().join("filler")).expect("remove");
-            let events = pair.primary().said_since(mark);
+            let events = pair.primary().events_since(mark);
             assert!(
                 !events.iter().any(|event| event.is_state("ALONE")),
                 "{events:?}"

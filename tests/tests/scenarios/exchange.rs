@@ -1,5 +1,6 @@
-//! xfs stamps a directory that an exchange moves to another one, each node at its own time: the replica's was off by
-//! some milliseconds, for good.
+//! Regression test: XFS updates the timestamp of a directory that `RENAME_EXCHANGE` moves to
+//! another parent. Each node used its own clock, so the replica's time permanently differed by a
+//! few milliseconds.
 
 use crate::LIMIT;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -13,7 +14,7 @@ fn exchanged_directories_keep_equal_times() {
     scenario("exchange", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let [dir_a, dir_b] = [&a, &b].map(|host| host.small_disk("disk", "xfs", 320).join("data"));
-        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         let root = pair.mounted();
         for name in ["one/inner", "two/inner"] {
@@ -21,7 +22,8 @@ fn exchanged_directories_keep_equal_times() {
         }
         fs::write(root.join("two/file"), "file").expect("write");
         for _ in 0..20 {
-            // Several ticks of the kernel's clock: each node has its own by then.
+            // Wait for several ticks of the kernel's clock, so that the nodes' own timestamps would
+            // differ.
             std::thread::sleep(Duration::from_millis(7));
             for other in ["two/inner", "two/file"] {
                 renameat_with(

@@ -1,4 +1,5 @@
-//! What is excluded gets a name that is not, while the secondary comes and goes: acknowledged is replicated.
+//! Excluded files are renamed to replicated names while the secondary disconnects and returns.
+//! Every acknowledged rename must be replicated.
 
 use crate::LIMIT;
 use std::fs;
@@ -7,14 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tests::lab::scenario;
 use tests::pair::Pair;
 
-/// As editors and databases save: written aside, and renamed over the old one.
+/// Saves a file as editors and databases do, by writing a temporary file and renaming it over the
+/// old one.
 fn save(root: &Path, text: &str) {
-    fs::write(root.join("x.tmp"), text).expect("write aside");
-    fs::rename(root.join("x.tmp"), root.join("x")).expect("rename over the old one");
+    fs::write(root.join("x.tmp"), text).expect("write the temporary file");
+    fs::rename(root.join("x.tmp"), root.join("x")).expect("rename over the old file");
 }
 
 #[test]
-fn what_was_excluded_is_on_both_when_its_rename_returns() {
+fn rename_from_excluded_name_is_replicated_before_reply() {
     scenario("excluded-names", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(pair.receive().spawn());
@@ -35,27 +37,27 @@ fn what_was_excluded_is_on_both_when_its_rename_returns() {
                 text
             );
         }
-        // The secondary dies while files are saved, and returns while they are.
-        let ended = AtomicBool::new(false);
+        // The secondary dies and returns while files are being saved.
+        let finished = AtomicBool::new(false);
         std::thread::scope(|threads| {
             let saving = threads.spawn(|| {
                 let mut n = 0;
-                while !ended.load(SeqCst) {
+                while !finished.load(SeqCst) {
                     n += 1;
                     save(&root, &format!("saved meanwhile {n}"));
                 }
                 n
             });
             pair.lose_secondary();
-            pair.secondary_returns();
-            ended.store(true, SeqCst);
+            pair.restart_secondary();
+            finished.store(true, SeqCst);
             let text = format!("saved meanwhile {}", saving.join().expect("no save fails"));
             assert_eq!(
                 fs::read_to_string(replica.join("x")).expect("read the replica"),
                 text
             );
         });
-        // A whole directory: the secondary is brought up to date, and has its files.
+        // Renaming a whole directory triggers a resync, which transfers its files.
         fs::create_dir_all(root.join("cache/deep")).expect("mkdir");
         fs::write(root.join("cache/deep/file"), "content").expect("write");
         let mark = pair.primary().mark();
@@ -63,7 +65,7 @@ fn what_was_excluded_is_on_both_when_its_rename_returns() {
         pair.wait_alone_since(mark);
         pair.wait_in_sync();
         assert_eq!(
-            fs::read_to_string(replica.join("data/deep/file")).expect("it came"),
+            fs::read_to_string(replica.join("data/deep/file")).expect("the file was replicated"),
             "content"
         );
         pair.finish();

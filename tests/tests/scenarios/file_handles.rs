@@ -1,5 +1,8 @@
-//! File servers name files by handles that their clients keep for days. A handle leads to the same file after the kernel has
-//! forgotten it, after a restart of the engine and on the other node; to none when the file is gone; never to another one.
+//! File servers identify files by handles that their clients keep for days.
+//!
+//! A handle must resolve to the same file after the kernel has evicted the inode, after a restart
+//! of the engine, and on the other node. It must be stale once the file is deleted, and must never
+//! resolve to a different file.
 
 use super::LIMIT;
 use std::collections::BTreeMap;
@@ -7,17 +10,18 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
-use tests::engine::{PATIENCE, Start};
+use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder};
 use tests::hosts::Host;
 use tests::lab::scenario;
 use tests::pair::{PORT, Pair};
 
 const FILES: usize = 1000;
-const STALE: &str = "116";
+const ESTALE: &str = "116";
 
-/// As an NFS server does it: `take` tells the handles of the names on standard input, `open` what handles lead to: a directory's
-/// path and names, a file's content, or the number of the error.
-const SERVER: &str = r#"
+/// A script that uses handles as an NFS server does. `take` prints the handles of the names on
+/// stdin. `open` prints what each handle resolves to: a directory's path and entries, a file's
+/// content, or an error number.
+const HANDLE_SCRIPT: &str = r#"
 my ($verb, $dir) = @ARGV;
 opendir my $top, $dir or die $!;
 while (<STDIN>) {
@@ -45,65 +49,65 @@ while (<STDIN>) {
 }
 "#;
 
-/// A file server on `host`.
-fn serve(host: &Host, verb: &str, dir: &Path, lines: &str) -> String {
+/// Runs the handle script on `host` and returns its output.
+fn run_handle_script(host: &Host, verb: &str, dir: &Path, lines: &str) -> String {
     let mut server = host.command("perl");
     let mut server = server
-        .args(["-e", SERVER, verb])
+        .args(["-e", HANDLE_SCRIPT, verb])
         .arg(dir)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .expect("run perl");
-    let mut input = server.stdin.take().expect("it is piped");
+    let mut input = server.stdin.take().expect("stdin is piped");
     let lines = lines.to_owned();
-    let feeding = std::thread::spawn(move || input.write_all(lines.as_bytes()));
+    let writer = std::thread::spawn(move || input.write_all(lines.as_bytes()));
     let output = server.wait_with_output().expect("wait for perl");
-    feeding
+    writer
         .join()
-        .expect("no panic there")
-        .expect("tell the names");
+        .expect("the writer thread does not panic")
+        .expect("write the names");
     assert!(output.status.success(), "{verb}: {}", output.status);
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// What each handle has to lead to.
+/// The expected result of opening each handle, by original name.
 type Expected = BTreeMap<String, String>;
 
-fn must_lead(when: &str, host: &Host, dir: &Path, handles: &str, expected: &Expected) {
-    // Every inode that nobody uses leaves the kernel's memory.
+fn assert_handles_resolve(when: &str, host: &Host, dir: &Path, handles: &str, expected: &Expected) {
+    // Evict all unused inodes from the kernel's cache.
     fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
-    let told = serve(host, "open", dir, handles);
-    let found: Expected = told
+    let output = run_handle_script(host, "open", dir, handles);
+    let found: Expected = output
         .lines()
         .filter_map(|line| line.split_once('\t'))
-        .map(|(name, what)| (name.into(), what.into()))
+        .map(|(name, target)| (name.into(), target.into()))
         .collect();
-    let differs = |(name, what): &(&String, &String)| found.get(*name) != Some(*what);
+    let differs = |(name, target): &(&String, &String)| found.get(*name) != Some(*target);
     let wrong: Vec<_> = expected
         .iter()
         .filter(differs)
-        .map(|(name, what)| (name, what, found.get(name)))
+        .map(|(name, target)| (name, target, found.get(name)))
         .take(9)
         .collect();
     assert!(
         wrong.is_empty() && found.len() == expected.len(),
-        "{when}: handles lead elsewhere (name, expected, found): {wrong:#?}"
+        "{when}: handles resolve incorrectly (name, expected, found): {wrong:#?}"
     );
 }
 
 #[test]
-fn handles_outlive_caches_engines_and_nodes() {
+fn handles_survive_eviction_restart_and_failover() {
     scenario("handles", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
-        let at = |name: &str| pair.mounted().join(name);
+        let path_of = |name: &str| pair.mounted().join(name);
         let mut expected = Expected::new();
         for dir in ["one", "two", "one/deep", "one/deep/deeper"] {
-            fs::create_dir(at(dir)).expect("make a directory");
+            fs::create_dir(path_of(dir)).expect("create a directory");
         }
         for n in 0..FILES {
             let name = format!("{}/file{n}", ["one", "two", "one/deep/deeper"][n % 3]);
-            fs::write(at(&name), format!("content {n}")).expect("write");
+            fs::write(path_of(&name), format!("content {n}")).expect("write");
             expected.insert(name, format!("content {n}"));
         }
         let names: String = expected
@@ -111,54 +115,58 @@ fn handles_outlive_caches_engines_and_nodes() {
             .map(|name| format!("{name}\n"))
             .chain(["one/deep\n".into(), "one/deep/deeper\n".into()])
             .collect();
-        let handles = serve(&pair.a, "take", &pair.dir_a, &names);
-        // What happens to them meanwhile.
-        fs::remove_file(at("one/file0")).expect("remove");
-        expected.insert("one/file0".into(), STALE.into());
-        fs::hard_link(at("two/file1"), at("one/another name")).expect("link");
-        fs::remove_file(at("two/file1")).expect("remove the first name");
-        fs::rename(at("two/file4"), at("one/deep/file4")).expect("move a file");
-        fs::rename(at("one/deep"), at("two/moved")).expect("move a directory");
+        let handles = run_handle_script(&pair.a, "take", &pair.dir_a, &names);
+        // Remove, link and move files after their handles were taken.
+        fs::remove_file(path_of("one/file0")).expect("remove");
+        expected.insert("one/file0".into(), ESTALE.into());
+        fs::hard_link(path_of("two/file1"), path_of("one/another name")).expect("link");
+        fs::remove_file(path_of("two/file1")).expect("remove the first name");
+        fs::rename(path_of("two/file4"), path_of("one/deep/file4")).expect("move a file");
+        fs::rename(path_of("one/deep"), path_of("two/moved")).expect("move a directory");
         for n in (0..FILES).filter(|n| n % 3 == 2 && *n != 2) {
             fs::rename(
-                at(&format!("two/moved/deeper/file{n}")),
-                at(&format!("one/moved{n}")),
+                path_of(&format!("two/moved/deeper/file{n}")),
+                path_of(&format!("one/moved{n}")),
             )
             .expect("move");
         }
         expected.insert("one/deep".into(), "/two/moved: deeper file4".into());
         expected.insert("one/deep/deeper".into(), "/two/moved/deeper: file2".into());
 
-        must_lead("without caches", &pair.a, &pair.dir_a, &handles, &expected);
-        pair.primary.take().expect("it runs").stop();
+        assert_handles_resolve("without caches", &pair.a, &pair.dir_a, &handles, &expected);
+        pair.primary.take().expect("the engine is running").stop();
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        must_lead("after a restart", &pair.a, &pair.dir_a, &handles, &expected);
+        assert_handles_resolve("after a restart", &pair.a, &pair.dir_a, &handles, &expected);
 
-        // Younger than any checkpoint, and the primary dies: the other node leads.
+        // Create a file after the last checkpoint, then kill the primary and promote the other
+        // node.
         fs::write(pair.mounted().join("young"), "young").expect("write");
         expected.insert("young".into(), "young".into());
-        let handles = handles + &serve(&pair.a, "take", &pair.dir_a, "young\n");
+        let handles = handles + &run_handle_script(&pair.a, "take", &pair.dir_a, "young\n");
         let mark = pair.secondary().mark();
-        pair.primary.take().expect("it runs").kill();
-        // Told to stop before it knows, it would take the primary for one that goes on without it.
+        pair.primary.take().expect("the engine is running").kill();
+        // Wait until the secondary has detected the loss. If it were stopped earlier, it would
+        // assume that the primary continues without it.
         pair.secondary()
-            .wait_since(mark, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
-        pair.secondary.take().expect("it runs").stop();
-        let at_a = pair.link.first_socket(PORT).to_string();
-        let start = |host: &Host, verb: &str, dir: &Path, way: &str| {
-            Start::new(host, verb, dir)
-                .args([way, &at_a, "--name", "pair", "--key"])
+            .wait_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
+                event.is_state("WAIT")
+            });
+        pair.secondary.take().expect("the engine is running").stop();
+        let address_a = pair.link.first_socket(PORT).to_string();
+        let start = |host: &Host, verb: &str, dir: &Path, address_option: &str| {
+            EngineBuilder::new(host, verb, dir)
+                .args([address_option, &address_a, "--name", "pair", "--key"])
                 .args([&pair.key])
                 .spawn()
         };
-        let receiving = start(&pair.a, "receive", &pair.dir_a, "--listen");
-        receiving.wait_ready();
-        let mounting = start(&pair.b, "mount", &pair.dir_b, "--to");
-        (pair.primary, pair.secondary) = (Some(mounting), Some(receiving));
+        let new_secondary = start(&pair.a, "receive", &pair.dir_a, "--listen");
+        new_secondary.wait_ready();
+        let new_primary = start(&pair.b, "mount", &pair.dir_b, "--to");
+        (pair.primary, pair.secondary) = (Some(new_primary), Some(new_secondary));
         pair.primary().wait_ready();
-        must_lead(
+        assert_handles_resolve(
             "on the other node",
             &pair.b,
             &pair.dir_b,
@@ -166,23 +174,23 @@ fn handles_outlive_caches_engines_and_nodes() {
             &expected,
         );
         pair.wait_in_sync();
-        let hidden = "hidden\t129\t000000000200000000000000\n";
-        must_lead(
+        let meta_dir_handle = "hidden\t129\t000000000200000000000000\n";
+        assert_handles_resolve(
             "hidden",
             &pair.b,
             &pair.dir_b,
-            hidden,
-            &Expected::from([("hidden".into(), STALE.into())]),
+            meta_dir_handle,
+            &Expected::from([("hidden".into(), ESTALE.into())]),
         );
-        pair.primary.take().expect("it runs").stop();
-        pair.secondary.take().expect("it runs").stop();
+        pair.primary.take().expect("the engine is running").stop();
+        pair.secondary.take().expect("the engine is running").stop();
     });
 }
 
-/// Ids that were given after the last checkpoint were given once more after a crash: a client would have written into a
-/// stranger's file.
+/// Regression test: IDs assigned after the last checkpoint were reused after a crash, so a client
+/// could have written to the wrong file.
 #[test]
-fn a_handle_from_before_a_crash_leads_to_no_other_file() {
+fn pre_crash_handle_never_resolves_to_another_file() {
     scenario("handles-crash", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         let mount = |pair: &Pair| pair.mount().args(["--alone"]).spawn();
@@ -192,19 +200,22 @@ fn a_handle_from_before_a_crash_leads_to_no_other_file() {
         names
             .lines()
             .for_each(|name| fs::write(pair.mounted().join(name), name).expect("write"));
-        let handles = serve(&pair.a, "take", &pair.dir_a, &names);
-        pair.primary.take().expect("it runs").kill();
+        let handles = run_handle_script(&pair.a, "take", &pair.dir_a, &names);
+        pair.primary.take().expect("the engine is running").kill();
         pair.primary = Some(mount(&pair));
         pair.primary().wait_ready();
         (0..200).for_each(|n| {
             fs::write(pair.mounted().join(format!("new{n}")), "another").expect("write")
         });
         fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
-        let found = serve(&pair.a, "open", &pair.dir_a, &handles);
+        let found = run_handle_script(&pair.a, "open", &pair.dir_a, &handles);
         for line in found.lines() {
-            let (name, what) = line.split_once('\t').expect("name and what it leads to");
-            assert!(what == name || what == STALE, "{name} leads to: {what}");
+            let (name, target) = line.split_once('\t').expect("a name and its result");
+            assert!(
+                target == name || target == ESTALE,
+                "{name} resolves to: {target}"
+            );
         }
-        pair.primary.take().expect("it runs").stop();
+        pair.primary.take().expect("the engine is running").stop();
     });
 }

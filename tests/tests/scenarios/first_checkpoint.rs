@@ -1,41 +1,43 @@
-//! A first copy leaves everything marked until both disks are known to have it: the checkpoint that follows at once ends
-//! that, whatever the application does meanwhile. A primary cut later compares what changed.
+//! After an initial sync, the whole tree stays dirty until both disks are known to have it. The
+//! checkpoint that follows immediately must clear it, even under load, so that a later failure of
+//! the primary resyncs only the changes.
 
 use crate::{LIMIT, THREADS};
 use serde_json::Value;
-use tests::engine::{PATIENCE, command, wait_for};
-use tests::files::varied_tree;
+use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
+use tests::files::create_varied_tree;
 use tests::lab::scenario;
-use tests::ledger::Run;
+use tests::ledger::Workload;
 use tests::pair::Pair;
 use tests::rng::seed;
 
-/// An operation was always under way when the checkpoint began, and the mark stayed until the one after the next.
+/// Regression test: an operation was always in flight when the checkpoint started, so the tree
+/// stayed dirty for further checkpoints.
 #[test]
-fn the_mark_of_a_first_copy_goes_with_the_first_checkpoint() {
+fn first_checkpoint_clears_initial_sync_regions() {
     scenario("first-checkpoint", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        varied_tree(&pair.dir_a.join("tree"));
+        create_varied_tree(&pair.dir_a.join("tree"));
         pair.secondary = Some(pair.receive().spawn());
         pair.secondary().wait_ready();
-        // No other checkpoint than the one that is due when the pair is in sync.
+        // Disable periodic checkpoints, leaving only the one that runs when the pair gets in sync.
         pair.primary = Some(pair.mount().env("UNDERSTUDY_TEST_CHECKPOINT", "1h").spawn());
         pair.primary().wait_ready();
-        let run = Run::start(&pair.mounted(), THREADS, seed("first-checkpoint"), false);
+        let workload = Workload::start(&pair.mounted(), THREADS, seed("first-checkpoint"), false);
         pair.wait_in_sync();
-        let gone = wait_for(PATIENCE, || (!everything(&pair)).then_some(()));
+        let cleared = wait_for(DEFAULT_TIMEOUT, || (!is_fully_dirty(&pair)).then_some(()));
         assert!(
-            gone.is_some(),
-            "everything is marked still: {}",
+            cleared.is_some(),
+            "the whole tree is still dirty: {}",
             pair.primary().stderr()
         );
-        run.stop();
+        workload.stop();
         pair.finish();
     });
 }
 
-/// Whether a resync would compare everything.
-fn everything(pair: &Pair) -> bool {
+/// Returns true if a resync would compare all files.
+fn is_fully_dirty(pair: &Pair) -> bool {
     let output = command(&pair.a)
         .args(["resync", "pair", "--estimate", "--json"])
         .output()
@@ -45,9 +47,9 @@ fn everything(pair: &Pair) -> bool {
         "resync --estimate: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let said: Value =
-        serde_json::from_slice(&output.stdout).expect("resync --estimate --json is JSON");
-    said["everything"]
+    let estimate: Value =
+        serde_json::from_slice(&output.stdout).expect("resync --estimate --json prints JSON");
+    estimate["everything"]
         .as_bool()
-        .unwrap_or_else(|| panic!("no `everything` in {said}"))
+        .unwrap_or_else(|| panic!("no `everything` in {estimate}"))
 }

@@ -1,39 +1,39 @@
-//! Random histories of a pair; see `tests::history`.
+//! Runs random fault histories on a pair; see `tests::run_history`.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use tests::disk::chosen_kind;
-use tests::history::{Faults, History, count, limit, seeds};
+use tests::disk::configured_fs_type;
+use tests::history::{Faults, History, history_count, seeds, time_limit};
 use tests::lab::{Lab, scenario};
 
-const CHAPTERS: u64 = 4;
+const ROUNDS: u64 = 4;
 
-fn play(lab: &Arc<Lab>, seed: u64, kind: &str, faults: Faults, chapters: u64) {
-    let mut history = History::begin(lab, seed, kind, faults);
-    for _ in 0..chapters {
-        history.chapter();
+fn run_history(lab: &Arc<Lab>, seed: u64, fs_type: &str, faults: Faults, rounds: u64) {
+    let mut history = History::begin(lab, seed, fs_type, faults);
+    for _ in 0..rounds {
+        history.run_round();
     }
-    history.end(|_| {});
+    history.finish(|_| {});
     lab.clear();
 }
 
-fn histories(name: &'static str, usual: u64, faults: Faults) {
-    let count = count(usual);
-    scenario(name, limit(count), move |lab| {
+fn run_histories(name: &'static str, default_count: u64, faults: Faults) {
+    let count = history_count(default_count);
+    scenario(name, time_limit(count), move |lab| {
         for seed in seeds(name, count) {
-            play(lab, seed, &chosen_kind(), faults, CHAPTERS);
+            run_history(lab, seed, &configured_fs_type(), faults, ROUNDS);
         }
     });
 }
 
 #[test]
 fn histories_with_kills_and_cuts() {
-    histories(
+    run_histories(
         "histories-kills",
         2,
         Faults {
-            split: true,
+            split_brain: true,
             ..Faults::default()
         },
     );
@@ -41,42 +41,42 @@ fn histories_with_kills_and_cuts() {
 
 #[test]
 fn histories_with_power_cuts() {
-    histories(
+    run_histories(
         "histories-power",
         3,
         Faults {
-            power: true,
+            power_cuts: true,
             ..Faults::default()
         },
     );
 }
 
 #[test]
-fn histories_with_resyncs_that_die_at_points() {
-    histories(
+fn histories_with_resyncs_killed_at_fail_points() {
+    run_histories(
         "histories-points",
         2,
         Faults {
-            power: true,
-            points: true,
-            split: true,
+            power_cuts: true,
+            fail_points: true,
+            split_brain: true,
         },
     );
 }
 
 #[test]
 fn histories_on_other_file_systems() {
-    scenario("histories-kinds", limit(2), |lab| {
-        for (kind, seed) in ["xfs", "btrfs"]
+    scenario("histories-kinds", time_limit(2), |lab| {
+        for (fs_type, seed) in ["xfs", "btrfs"]
             .into_iter()
             .zip(seeds("histories-kinds", 2))
         {
-            play(
+            run_history(
                 lab,
                 seed,
-                kind,
+                fs_type,
                 Faults {
-                    power: true,
+                    power_cuts: true,
                     ..Faults::default()
                 },
                 2,
@@ -85,14 +85,17 @@ fn histories_on_other_file_systems() {
     });
 }
 
-/// The control: one byte of the replica is changed underneath, with its time put back.
+/// The negative control: one byte of the replica is modified out of band, and its modification time
+/// is restored.
 #[test]
 #[should_panic(expected = "content at byte")]
-fn a_history_notices_one_byte() {
-    scenario("histories-control", limit(1), |lab| {
-        let seed = seeds("histories-control", 1).next().expect("one");
-        let history = History::begin(lab, seed, &chosen_kind(), Faults::default());
-        history.end(|root| {
+fn history_check_detects_one_changed_byte() {
+    scenario("histories-control", time_limit(1), |lab| {
+        let seed = seeds("histories-control", 1)
+            .next()
+            .expect("one seed was requested");
+        let history = History::begin(lab, seed, &configured_fs_type(), Faults::default());
+        history.finish(|root| {
             let path = root.join("durable/victim");
             let victim = [path, root.join("calm1/big")]
                 .into_iter()
@@ -101,16 +104,17 @@ fn a_history_notices_one_byte() {
             let time = File::open(&victim)
                 .and_then(|file| file.metadata())
                 .and_then(|meta| meta.modified())
-                .expect("look at it");
+                .expect("read the modification time");
             let file = OpenOptions::new()
                 .read(true)
                 .write(true)
                 .open(&victim)
-                .expect("open it");
+                .expect("open the file");
             let mut byte = [0];
             file.read_exact_at(&mut byte, 70_000).expect("read");
             file.write_all_at(&[byte[0] ^ 1], 70_000).expect("write");
-            file.set_modified(time).expect("put its time back");
+            file.set_modified(time)
+                .expect("restore the modification time");
         });
     });
 }

@@ -1,18 +1,19 @@
-//! The directory holds data of every kind already: it is all copied, behind the application's work.
+//! The directory already contains objects of every kind. All of them are copied while the
+//! application is running.
 
 use crate::{LIMIT, THREADS, WORK};
 use std::fs;
-use tests::files::varied_tree;
+use tests::files::create_varied_tree;
 use tests::lab::scenario;
-use tests::ledger::{Run, check_final, read_all};
+use tests::ledger::{Workload, check_final, read_all};
 use tests::pair::Pair;
 use tests::rng::seed;
 
 #[test]
-fn initial_copy() {
+fn initial_copy_completes_under_load() {
     scenario("initial-copy", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        varied_tree(&pair.dir_a.join("tree"));
+        create_varied_tree(&pair.dir_a.join("tree"));
         for n in 0..3000 {
             fs::write(
                 pair.dir_a.join(format!("tree/deep/er/{n}")),
@@ -24,15 +25,15 @@ fn initial_copy() {
         pair.secondary().wait_ready();
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
-        let run = Run::start(&pair.mounted(), THREADS, seed("initial-copy"), false);
+        let workload = Workload::start(&pair.mounted(), THREADS, seed("initial-copy"), false);
         pair.wait_in_sync();
-        run.wait_acknowledged(200, WORK);
-        let notes = run.stop();
+        workload.wait_acknowledged(200, WORK);
+        let history = workload.stop();
         pair.sync();
-        check_final(&notes, &read_all(&pair.replica(), THREADS)).must_be_clean();
+        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
         assert!(
             !pair.mounted().join(".understudy").exists(),
-            "the hidden directory shows"
+            "the metadata directory is visible in the mount"
         );
         assert!(
             !fs::read_dir(pair.mounted())

@@ -1,40 +1,40 @@
-//! One direction of the cable breaks: one side is heard and hears nothing.
+//! The link fails in one direction: one node can still send but receives nothing.
 
 use crate::{LIMIT, THREADS, WORK};
 use tests::lab::scenario;
-use tests::ledger::{Run, check_final, read_all};
+use tests::ledger::{Workload, check_final, read_all};
 use tests::pair::Pair;
 use tests::rng::seed;
 
-fn deaf(name: &'static str, primary: bool) {
+fn block_one_direction(name: &'static str, block_primary: bool) {
     scenario(name, LIMIT, move |lab| {
         let pair = Pair::in_sync(lab);
-        let (host, nic) = if primary {
+        let (host, nic) = if block_primary {
             (&pair.a, pair.link.first.0)
         } else {
             (&pair.b, pair.link.second.0)
         };
-        let run = Run::start(&pair.mounted(), THREADS, seed(name), false);
-        run.wait_acknowledged(500, WORK);
+        let workload = Workload::start(&pair.mounted(), THREADS, seed(name), false);
+        workload.wait_acknowledged(500, WORK);
         let mark = pair.primary().mark();
-        host.deafen(nic);
+        host.block_incoming(nic);
         pair.wait_alone_since(mark);
-        run.wait_acknowledged(run.acknowledged() + 500, WORK);
-        host.undeafen(nic);
+        workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
+        host.unblock_incoming(nic);
         pair.wait_in_sync();
-        let notes = run.stop();
+        let history = workload.stop();
         pair.sync();
-        check_final(&notes, &read_all(&pair.replica(), THREADS)).must_be_clean();
+        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
         pair.finish();
     });
 }
 
 #[test]
-fn the_primary_hears_nothing() {
-    deaf("deaf-primary", true);
+fn pair_recovers_when_primary_receives_nothing() {
+    block_one_direction("deaf-primary", true);
 }
 
 #[test]
-fn the_secondary_hears_nothing() {
-    deaf("deaf-secondary", false);
+fn pair_recovers_when_secondary_receives_nothing() {
+    block_one_direction("deaf-secondary", false);
 }

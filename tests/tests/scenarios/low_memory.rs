@@ -1,4 +1,4 @@
-//! The engines have little memory and much to write: I/O on the mount goes on.
+//! The engines have little memory and much data to write. I/O on the mount must continue.
 
 use crate::LIMIT;
 use std::fs::{self, File};
@@ -8,16 +8,17 @@ use tests::files::pattern;
 use tests::lab::scenario;
 use tests::pair::Pair;
 
-/// What an engine may use, page cache included; the aim under load is below 200 MB without it.
-const BYTES: u64 = 256 << 20;
-/// What is written: more than fits into the limit.
-const WRITTEN: u64 = 600 << 20;
+/// The memory limit, including the page cache. The target for an engine under load is below 200 MB
+/// without the cache.
+const MEMORY_LIMIT: u64 = 256 << 20;
+/// The amount of data written, which exceeds the limit.
+const BYTES_WRITTEN: u64 = 600 << 20;
 
-/// A control group for memory, version 1 or 2; removed on drop.
-struct Group(PathBuf);
+/// A memory cgroup (v1 or v2) that is removed on drop.
+struct MemoryCgroup(PathBuf);
 
-impl Group {
-    fn new() -> Option<Group> {
+impl MemoryCgroup {
+    fn new() -> Option<MemoryCgroup> {
         let name = format!("understudy-test-{}", std::process::id());
         let root = Path::new("/sys/fs/cgroup");
         let (parent, limit) = if root.join("memory").exists() {
@@ -25,32 +26,32 @@ impl Group {
         } else {
             (root.into(), "memory.max")
         };
-        let group = Group(parent.join(name));
+        let group = MemoryCgroup(parent.join(name));
         fs::create_dir(&group.0).ok()?;
-        fs::write(group.0.join(limit), BYTES.to_string()).ok()?;
+        fs::write(group.0.join(limit), MEMORY_LIMIT.to_string()).ok()?;
         Some(group)
     }
 }
 
-impl Drop for Group {
+impl Drop for MemoryCgroup {
     fn drop(&mut self) {
-        // Its processes have ended, or nearly: the kernel says busy until then.
+        // Removal fails with EBUSY until all its processes have exited.
         tests::engine::wait_for(LIMIT, || fs::remove_dir(&self.0).ok());
     }
 }
 
 #[test]
-fn low_memory() {
+fn pair_stays_in_sync_under_memory_limit() {
     scenario("low-memory", LIMIT, |lab| {
-        let group = Group::new();
+        let group = MemoryCgroup::new();
         let mut pair = Pair::prepare(lab);
         pair.wrapper = match &group {
-            Some(Group(path)) => {
+            Some(MemoryCgroup(path)) => {
                 let script = format!("echo $$ > {}/cgroup.procs && exec \"$@\"", path.display());
                 vec!["sh".into(), "-c".into(), script, "sh".into()]
             }
-            // Where control groups cannot be made, a limit on private memory is the next best thing.
-            None => vec!["prlimit".into(), format!("--data={BYTES}")],
+            // If no cgroup can be created, fall back to a limit on private memory.
+            None => vec!["prlimit".into(), format!("--data={MEMORY_LIMIT}")],
         };
         eprintln!(
             "limited by {}",
@@ -64,12 +65,12 @@ fn low_memory() {
         let mark = pair.primary().mark();
         let mut file = File::create(pair.mounted().join("big")).expect("create");
         let block = pattern(1 << 20);
-        for _ in 0..WRITTEN >> 20 {
+        for _ in 0..BYTES_WRITTEN >> 20 {
             file.write_all(&block).expect("write");
         }
         file.sync_all().expect("fsync");
         assert_eq!(
-            pair.primary().said_since(mark),
+            pair.primary().events_since(mark),
             [],
             "the pair fell out of sync"
         );

@@ -1,4 +1,4 @@
-//! More files are open on the mount than the engine may have descriptors.
+//! More files are open on the mount than the engine's descriptor limit allows.
 
 use crate::LIMIT;
 use std::fs::{self, File};
@@ -9,7 +9,7 @@ use tests::pair::Pair;
 const FILES: usize = 700;
 
 #[test]
-fn many_open_files() {
+fn open_files_may_exceed_engine_descriptor_limit() {
     scenario("many-open", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.wrapper = vec!["prlimit".into(), "--nofile=256:256".into()];
@@ -28,16 +28,16 @@ fn many_open_files() {
             file.write_all_at(format!("first {n}").as_bytes(), 0)
                 .expect("write");
         }
-        // Unlinked but open, every other one: they live until they are closed.
+        // Unlink every other file. It must remain usable until it is closed.
         (0..FILES)
             .step_by(2)
             .for_each(|n| fs::remove_file(path(n)).expect("remove"));
         for (n, file) in files.iter().enumerate() {
             let text = format!("second {n}");
             file.write_all_at(text.as_bytes(), 100).expect("write");
-            let mut back = vec![0; text.len()];
-            file.read_exact_at(&mut back, 100).expect("read");
-            assert_eq!(back, text.as_bytes(), "file {n}");
+            let mut read_back = vec![0; text.len()];
+            file.read_exact_at(&mut read_back, 100).expect("read");
+            assert_eq!(read_back, text.as_bytes(), "file {n}");
         }
         drop(files);
         pair.finish();

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
-use tests::engine::{PATIENCE, command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
 use tests::hosts::kill;
 use tests::lab::{Lab, scenario};
 use tests::machines::scenario_in_guest;
@@ -36,19 +36,23 @@ fn suspend_periodic_writeback(pair: &Pair) {
     let helper = wait_for_helpers(&pair.a, 1)[0];
     // The helper changes its name when it has completed the setup that ties it to the engine.
     let name = || fs::read_to_string(format!("/proc/{helper}/comm")).ok();
-    wait_for(PATIENCE, || name().filter(|name| name == "understudy-wb\n")).expect("it starts");
+    wait_for(DEFAULT_TIMEOUT, || {
+        name().filter(|name| name == "understudy-wb\n")
+    })
+    .expect("the helper starts");
     kill(helper, Signal::STOP);
 }
 
-/// [`PATIENCE`] is shorter than the 30 s after which the kernel writes pages back by itself.
+/// [`DEFAULT_TIMEOUT`] is shorter than the 30 s after which the kernel writes pages back by itself.
 fn wait_until_replicated(pair: &Pair, value: u8) {
     let complete = || (count_records(&pair.replica(), value) == RECORDS).then_some(());
-    wait_for(PATIENCE, complete).expect("the records reach the secondary");
+    wait_for(DEFAULT_TIMEOUT, complete).expect("the records reach the secondary");
 }
 
 fn wait_for_notice(pair: &Pair, text: &str) {
     let found = || pair.primary().stderr().contains(text).then_some(());
-    wait_for(PATIENCE, found).unwrap_or_else(|| panic!("the engine did not report {text:?}"));
+    wait_for(DEFAULT_TIMEOUT, found)
+        .unwrap_or_else(|| panic!("the engine did not report {text:?}"));
 }
 
 fn sync_then_lose_the_host(lab: &Arc<Lab>) {
@@ -89,7 +93,7 @@ fn write_back_periodically(lab: &Arc<Lab>) {
     wait_until_replicated(&pair, 2);
 
     suspend_periodic_writeback(&pair);
-    pair.primary.take().expect("the primary runs").kill();
+    pair.primary.take().expect("the primary is running").kill();
     wait_for_helpers(&pair.a, 0);
     writer.exit();
 }
@@ -100,7 +104,7 @@ fn stop_with_dirty_pages(lab: &Arc<Lab>) {
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
     writer.store(1);
     writer.exit();
-    pair.primary.take().expect("the primary runs").stop();
+    pair.primary.take().expect("the primary is running").stop();
     assert_eq!(count_records(&pair.replica(), 1), RECORDS);
     wait_for_helpers(&pair.a, 0);
 
@@ -111,8 +115,8 @@ fn stop_with_dirty_pages(lab: &Arc<Lab>) {
     wait_for_notice(&pair, "still in use");
     writer.store(2);
     writer.exit();
-    let mut primary = pair.primary.take().expect("the primary runs");
-    assert!(primary.wait_exit(3 * PATIENCE).success());
+    let mut primary = pair.primary.take().expect("the primary is running");
+    assert!(primary.wait_exit(3 * DEFAULT_TIMEOUT).success());
     assert_eq!(count_records(&pair.replica(), 2), RECORDS);
 }
 
@@ -124,8 +128,8 @@ fn force_a_stop_with_dirty_pages(lab: &Arc<Lab>) {
     wait_for_notice(&pair, "still in use");
     writer.store(1);
     kill(pair.primary().pid(), Signal::TERM);
-    let mut primary = pair.primary.take().expect("the primary runs");
-    assert_eq!(primary.wait_exit(PATIENCE).code(), Some(1));
+    let mut primary = pair.primary.take().expect("the primary is running");
+    assert_eq!(primary.wait_exit(DEFAULT_TIMEOUT).code(), Some(1));
     assert_eq!(count_records(&pair.replica(), 1), RECORDS);
     wait_for_helpers(&pair.a, 0);
     writer.exit();
@@ -157,7 +161,7 @@ fn sync_fails_if_mapped_writes_cannot_be_stored() {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let disk = a.small_disk("disk", "ext4", 64);
         let (filler, dir_b) = (a.view(&disk.join("filler")), b.dir.join("data"));
-        let mut pair = Pair::on(lab, a, b, disk.join("data"), dir_b);
+        let mut pair = Pair::on_hosts(lab, a, b, disk.join("data"), dir_b);
         pair.start();
         let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
         fs::write(&filler, vec![1; 64 << 20]).expect_err("the disk becomes full");

@@ -1,5 +1,5 @@
-//! Random operations by several users give the same results and errnos on the mount as on a plain
-//! directory; afterwards the plain directory, the mount and the replica are equal.
+//! Random operations by several users must give the same results and errnos on the mount as on a
+//! plain directory. Afterwards, the plain directory, the mount and the replica must be equal.
 
 use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags};
 use rustix::io::Errno;
@@ -9,26 +9,27 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tests::lab::{Lab, hand, scenario};
-use tests::model::{Op, Side, generate, must_agree};
+use tests::model::{Op, Side, assert_equivalent, generate};
 use tests::pair::Pair;
 use tests::rng::{Rng, seed};
 use tests::tree::{Ignore, differences};
 
 const LIMIT: Duration = Duration::from_secs(300);
-/// Operations of one run.
+/// The number of operations in one run.
 const OPERATIONS: usize = 1500;
 const RUNS: u32 = 6;
 
-/// Fresh directories of the same name, one plain and one in the mount, with actors of each user.
-fn fresh(pair: &Pair, plain: &Path, hand: &Path, n: u32) -> [Side; 2] {
+/// Creates two directories of the same name, one plain and one in the mount, and starts an actor
+/// process for each user in both.
+fn start_sides(pair: &Pair, plain: &Path, hand: &Path, n: u32) -> [Side; 2] {
     let name = format!("run{n}");
-    let make = |parent: &Path| {
+    let create_dir_in = |parent: &Path| {
         let dir = parent.join(&name);
         fs::create_dir(&dir).expect("create");
         fs::set_permissions(&dir, PermissionsExt::from_mode(0o777)).expect("chmod");
     };
-    make(plain);
-    make(&pair.mounted());
+    create_dir_in(plain);
+    create_dir_in(&pair.mounted());
     let on_plain = |program: &Path| Command::new(program);
     let on_mount = |program: &Path| pair.a.command(program);
     [
@@ -37,47 +38,48 @@ fn fresh(pair: &Pair, plain: &Path, hand: &Path, n: u32) -> [Side; 2] {
     ]
 }
 
-fn readable_hand(lab: &Lab) -> PathBuf {
+fn copy_hand_binary(lab: &Lab) -> PathBuf {
     let copy = lab.dir.join("hand");
-    fs::copy(hand(), &copy).expect("copy the hand");
+    fs::copy(hand(), &copy).expect("copy the hand binary");
     copy
 }
 
-/// What a run does with space: of space that is allocated and not written, what SEEK_DATA says depends on the
-/// page cache, so holes are looked at only where nothing is allocated.
+/// Whether a run tests holes or preallocation. For allocated but unwritten space, the result of
+/// `SEEK_DATA` depends on the page cache, so holes are checked only in runs that preallocate
+/// nothing.
 #[derive(Clone, Copy, PartialEq)]
-enum Space {
+enum SpaceMode {
     Holes,
     Allocated,
 }
 
-impl Space {
-    fn fits(self, op: Op) -> Op {
+impl SpaceMode {
+    fn restrict(self, op: Op) -> Op {
         let punch = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE).bits();
         match (self, op) {
-            (Space::Holes, Op::Allocate { slot, mode, .. }) if mode != punch => {
+            (SpaceMode::Holes, Op::Allocate { slot, mode, .. }) if mode != punch => {
                 Op::StatOpen { slot }
             }
-            (Space::Allocated, Op::Seek { slot, .. }) => Op::StatOpen { slot },
+            (SpaceMode::Allocated, Op::Seek { slot, .. }) => Op::StatOpen { slot },
             (_, op) => op,
         }
     }
 }
 
 #[test]
-fn random_operations_agree() {
-    agree("model", Space::Holes);
+fn random_operations_match_plain_directory() {
+    compare_with_plain_directory("model", SpaceMode::Holes);
 }
 
 #[test]
-fn random_operations_agree_in_allocated_space() {
-    agree("model-allocated", Space::Allocated);
+fn random_operations_with_preallocation_match_plain_directory() {
+    compare_with_plain_directory("model-allocated", SpaceMode::Allocated);
 }
 
-fn agree(name: &'static str, space: Space) {
+fn compare_with_plain_directory(name: &'static str, space: SpaceMode) {
     scenario(name, LIMIT, move |lab| {
         let pair = Pair::in_sync(lab);
-        let hand = readable_hand(lab);
+        let hand = copy_hand_binary(lab);
         let plain = lab.dir.join("plain");
         fs::create_dir(&plain).expect("create");
         let mut rng = Rng::new(seed(name));
@@ -85,20 +87,20 @@ fn agree(name: &'static str, space: Space) {
         for _ in 0..RUNS {
             let ops: Vec<_> = generate(&mut rng, OPERATIONS)
                 .into_iter()
-                .map(|(user, op)| (user, space.fits(op)))
+                .map(|(user, op)| (user, space.restrict(op)))
                 .collect();
-            must_agree(&ops, || {
+            assert_equivalent(&ops, || {
                 n += 1;
-                fresh(&pair, &plain, &hand, n)
+                start_sides(&pair, &plain, &hand, n)
             });
         }
         let holes = Ignore {
-            holes: space == Space::Allocated,
+            holes: space == SpaceMode::Allocated,
             ..Ignore::default()
         };
-        pair.must_be_equal_but(&holes);
-        // Times of the clock differ between one directory and the other; those that were set are
-        // compared as results.
+        pair.assert_equal_ignoring(&holes);
+        // Automatic timestamps differ between the two directories. Explicitly set ones are compared
+        // as operation results.
         let ignore = Ignore {
             mtime: true,
             ..holes
@@ -112,17 +114,18 @@ fn agree(name: &'static str, space: Space) {
             "plain directory and mount differ:\n{}",
             found.join("\n")
         );
-        pair.finish_but(&holes);
+        pair.finish_ignoring(&holes);
     });
 }
 
-/// What the kernel's FUSE does not pass on gives the error of a file system that lacks it, and changes nothing.
+/// A mode that FUSE does not forward fails as on a file system without that mode, and changes
+/// nothing.
 #[test]
-fn modes_of_fallocate_that_fuse_lacks() {
+fn unsupported_fallocate_modes_change_nothing() {
     scenario("fallocate", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         let file = fs::File::create(pair.mounted().join("file")).expect("create");
-        file.set_len(1 << 20).expect("size a file");
+        file.set_len(1 << 20).expect("set the file size");
         for flags in [FallocateFlags::COLLAPSE_RANGE, FallocateFlags::INSERT_RANGE] {
             assert_eq!(fallocate(&file, flags, 4096, 4096), Err(Errno::OPNOTSUPP));
         }
@@ -132,9 +135,10 @@ fn modes_of_fallocate_that_fuse_lacks() {
     });
 }
 
-/// A descriptor from before a file was locked: what is refused on the primary does not reach the secondary.
+/// Writes through a descriptor opened before the file became immutable or append-only are refused
+/// on the primary, and must not reach the secondary.
 #[test]
-fn refused_writes_to_locked_files() {
+fn refused_writes_to_immutable_files_are_not_replicated() {
     scenario("locked-files", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         for flag in [IFlags::IMMUTABLE, IFlags::APPEND] {
@@ -147,7 +151,7 @@ fn refused_writes_to_locked_files() {
                 assert!(file.write_all_at(b"other", 0).is_err());
                 assert!(file.set_len(3).is_err());
             }
-            pair.must_be_equal();
+            pair.assert_equal();
             ioctl_setflags(&file, before).expect("unlock");
             file.write_all_at(b"other", 0).expect("write again");
         }

@@ -1,4 +1,5 @@
-//! Another file system is mounted inside the directory: it would be left out silently, so it is refused.
+//! Another file system is mounted inside the directory. It would silently not be replicated, so the
+//! engine refuses to start.
 
 use crate::LIMIT;
 use std::path::Path;
@@ -6,7 +7,7 @@ use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn mount_inside() {
+fn nested_mount_is_refused() {
     scenario("mount-inside", LIMIT, |lab| {
         let pair = Pair::prepare(lab);
         let inside = pair.dir_a.join("inside");
@@ -18,6 +19,6 @@ fn mount_inside() {
             Path::new("x"),
             &inside,
         ]);
-        pair.mount().spawn().must_refuse(&["inside"]);
+        pair.mount().spawn().assert_refuses(&["inside"]);
     });
 }

@@ -11,10 +11,10 @@ use tests::hosts::{Host, kill};
 use tests::lab::scenario;
 use tests::mysql::{Flavor, SOCKET, with_mysql};
 use tests::pair::Pair;
-use tests::sql::{COUNT, Clients, TABLE, must_hold};
+use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost};
 
 const LIMIT: Duration = Duration::from_secs(240);
-const START: Duration = Duration::from_secs(90);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 struct Database<'a> {
     flavor: Flavor,
@@ -52,7 +52,7 @@ impl<'a> Database<'a> {
             .stderr(log)
             .spawn()
             .expect("run the server");
-        let version = wait_for(START, || {
+        let version = wait_for(START_TIMEOUT, || {
             let status = server.try_wait().expect("poll the server");
             assert_eq!(status, None, "the server exited during start-up");
             self.flavor.query(self.host, "SELECT VERSION();").ok()
@@ -71,7 +71,7 @@ impl<'a> Database<'a> {
     /// Runs clients, kills the host, and returns each client's last acknowledged row.
     fn crash_under_load(&self) -> Vec<u32> {
         let mut server = self.start();
-        self.sql(&format!("USE work; {TABLE}"));
+        self.sql(&format!("USE work; {CREATE_TABLE}"));
         let shell = || {
             let mut shell = self.flavor.shell(self.host);
             shell.args(["--user=root", "--socket", SOCKET, "work"]);
@@ -79,8 +79,8 @@ impl<'a> Database<'a> {
         };
         let clients = Clients::start(4, shell, |n| format!("SELECT {n};"));
         clients.wait_acknowledged(1500, Duration::from_secs(90));
-        kill(self.host.first_process(), rustix::process::Signal::KILL);
-        let acknowledged = clients.after_crash();
+        kill(self.host.init_pid(), rustix::process::Signal::KILL);
+        let acknowledged = clients.stop_and_join();
         let _ = server.wait();
         acknowledged
     }
@@ -88,7 +88,7 @@ impl<'a> Database<'a> {
     /// Recovers the database, then checks the acknowledged rows, the table and its page checksums.
     fn recover_and_verify(&self, acknowledged: &[u32]) {
         let mut server = self.start();
-        must_hold(&self.sql(&format!("USE work; {COUNT}")), acknowledged);
+        assert_no_rows_lost(&self.sql(&format!("USE work; {COUNT_ROWS}")), acknowledged);
         let table = self.sql("CHECK TABLE work.ledger EXTENDED;");
         assert!(table.ends_with("OK"), "{table}");
         self.sql("SHUTDOWN;");
@@ -106,7 +106,7 @@ fn survive_host_loss(flavor: Flavor) {
         flavor.initialise(&pair.a, &pair.dir_a);
         let acknowledged = database.crash_under_load();
         pair.secondary().wait_state("WAIT", "uptodate");
-        pair.secondary.take().expect("runs").stop();
+        pair.secondary.take().expect("the engine is running").stop();
         Database::new(flavor, &pair.b, &pair.dir_b).recover_and_verify(&acknowledged);
     });
 }
@@ -125,12 +125,12 @@ fn recover_on_plain_directory(flavor: Flavor) {
 }
 
 #[test]
-fn mariadb_survives_its_host() {
+fn mariadb_survives_host_loss() {
     survive_host_loss(Flavor::Mariadb);
 }
 
 #[test]
-fn mysql_survives_its_host() {
+fn mysql_survives_host_loss() {
     with_mysql(survive_host_loss);
 }
 

@@ -1,30 +1,30 @@
-//! A node's disk is put back to an earlier copy of its image, as from a snapshot of a virtual machine. Nothing may take
-//! that copy for what it was when it was in sync last.
+//! A node's disk is restored from an earlier image, as from a virtual machine snapshot. The
+//! restored copy must not be mistaken for the state in which the pair was last in sync.
 
 use std::fs;
 use std::time::Duration;
-use tests::disk::{Disk, chosen_kind};
-use tests::engine::{PATIENCE, Said};
-use tests::files::varied_tree;
+use tests::disk::{Disk, configured_fs_type};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
+use tests::files::create_varied_tree;
 use tests::lab::{Lab, scenario};
 use tests::pair::Pair;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// A pair that is in sync and holds something, with a disk of its own for `b`.
-fn pair(lab: &std::sync::Arc<Lab>) -> (Pair, Disk) {
+/// Returns a populated, in-sync pair in which `b` has its own disk.
+fn populated_pair(lab: &std::sync::Arc<Lab>) -> (Pair, Disk) {
     let (a, b) = (lab.host("a"), lab.host("b"));
-    let disk = Disk::new(&b, &chosen_kind(), 256);
-    let (dir_a, dir_b) = (a.dir.join("data"), disk.at().join("data"));
-    let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+    let disk = Disk::new(&b, &configured_fs_type(), 256);
+    let (dir_a, dir_b) = (a.dir.join("data"), disk.mount_point().join("data"));
+    let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
     pair.start();
-    varied_tree(&pair.mounted());
+    create_varied_tree(&pair.mounted());
     pair.sync();
     (pair, disk)
 }
 
-/// Many small changes, so that none is likely to be made again by chance.
-fn change(pair: &Pair, round: u8) {
+/// Makes many small changes, so that it is unlikely that all of them are repeated by chance.
+fn make_changes(pair: &Pair, round: u8) {
     for n in 0..20 {
         fs::write(pair.mounted().join(format!("file{n}")), vec![round; 5000]).expect("write");
     }
@@ -42,25 +42,26 @@ fn change(pair: &Pair, round: u8) {
 
 fn stop_secondary(pair: &mut Pair) {
     let mark = pair.primary().mark();
-    pair.secondary.take().expect("runs").stop();
+    pair.secondary.take().expect("the engine is running").stop();
     pair.wait_alone_since(mark);
 }
 
-/// The replica is put back while it is stopped: it ends up equal, or is refused with a cure.
+/// The secondary's disk is restored while it is stopped. The copies must end up equal.
 #[test]
-fn an_older_replica_is_healed() {
+fn restored_secondary_is_resynced() {
     scenario("older-replica", LIMIT, |lab| {
-        let (mut pair, mut disk) = pair(lab);
+        let (mut pair, mut disk) = populated_pair(lab);
         for (round, both_stop) in [(1, false), (3, true), (5, false)] {
-            change(&pair, round);
+            make_changes(&pair, round);
             if both_stop {
-                pair.primary.take().expect("runs").stop();
-                pair.secondary.take().expect("runs").stop();
+                pair.primary.take().expect("the engine is running").stop();
+                pair.secondary.take().expect("the engine is running").stop();
             } else {
                 stop_secondary(&mut pair);
             }
-            let image = disk.image(&pair.b);
-            // In sync again, changed, and in sync at the end: both sides know of nothing that differs.
+            let image = disk.snapshot(&pair.b);
+            // Reach sync, make changes and reach sync again, so that neither node has any dirty
+            // regions.
             pair.secondary = Some(pair.receive().spawn());
             pair.secondary().wait_ready();
             if both_stop {
@@ -68,58 +69,60 @@ fn an_older_replica_is_healed() {
                 pair.primary().wait_ready();
             }
             pair.wait_in_sync();
-            change(&pair, round + 1);
+            make_changes(&pair, round + 1);
             pair.sync();
             stop_secondary(&mut pair);
-            disk.put_back(&pair.b, &image);
+            disk.restore(&pair.b, &image);
             pair.secondary = Some(pair.receive().spawn());
             pair.secondary().wait_ready();
             pair.wait_in_sync();
-            pair.must_be_equal();
+            pair.assert_equal();
         }
         pair.finish();
     });
 }
 
-/// The same while both are stopped cleanly, equal, with nothing to heal on either side.
+/// The disk is restored while both nodes are cleanly stopped and equal, with no dirty regions on
+/// either side.
 #[test]
-fn an_older_replica_of_a_pair_at_rest_is_healed() {
+fn restored_secondary_of_stopped_pair_is_resynced() {
     scenario("older-at-rest", LIMIT, |lab| {
-        let (mut pair, mut disk) = pair(lab);
+        let (mut pair, mut disk) = populated_pair(lab);
         for round in [1, 3] {
-            change(&pair, round);
-            pair.primary.take().expect("runs").stop();
-            pair.secondary.take().expect("runs").stop();
-            let image = disk.image(&pair.b);
+            make_changes(&pair, round);
+            pair.primary.take().expect("the engine is running").stop();
+            pair.secondary.take().expect("the engine is running").stop();
+            let image = disk.snapshot(&pair.b);
             pair.start();
-            change(&pair, round + 1);
-            pair.primary.take().expect("runs").stop();
-            pair.secondary.take().expect("runs").stop();
-            disk.put_back(&pair.b, &image);
+            make_changes(&pair, round + 1);
+            pair.primary.take().expect("the engine is running").stop();
+            pair.secondary.take().expect("the engine is running").stop();
+            disk.restore(&pair.b, &image);
             pair.start();
-            pair.must_be_equal();
+            pair.assert_equal();
         }
         pair.finish();
     });
 }
 
-/// The older copy must not lead: the node that has the newer data refuses it and says what to do.
+/// The restored copy must not become the primary. The node with the newer data refuses it and gives
+/// a hint.
 #[test]
-fn an_older_copy_does_not_lead() {
+fn restored_copy_is_refused_as_primary() {
     scenario("older-primary", LIMIT, |lab| {
-        let (mut pair, mut disk) = pair(lab);
+        let (mut pair, mut disk) = populated_pair(lab);
         stop_secondary(&mut pair);
-        let image = disk.image(&pair.b);
-        change(&pair, 1);
-        pair.secondary_returns();
-        change(&pair, 2);
-        pair.primary.take().expect("runs").stop();
-        pair.secondary.take().expect("runs").stop();
-        disk.put_back(&pair.b, &image);
+        let image = disk.snapshot(&pair.b);
+        make_changes(&pair, 1);
+        pair.restart_secondary();
+        make_changes(&pair, 2);
+        pair.primary.take().expect("the engine is running").stop();
+        pair.secondary.take().expect("the engine is running").stop();
+        disk.restore(&pair.b, &image);
 
         let listen = pair.link.first_socket(tests::pair::PORT).to_string();
         let start = |host, verb, dir: &std::path::Path| {
-            tests::engine::Start::new(host, verb, dir).args(["--name", "pair"])
+            tests::engine::EngineBuilder::new(host, verb, dir).args(["--name", "pair"])
         };
         let receive = start(&pair.a, "receive", &pair.dir_a)
             .args(["--listen", &listen])
@@ -130,22 +133,22 @@ fn an_older_copy_does_not_lead() {
             .args(["--to", &listen])
             .args([std::path::Path::new("--key"), &pair.key])
             .spawn();
-        let status = older.wait_exit(PATIENCE);
+        let status = older.wait_exit(DEFAULT_TIMEOUT);
         assert_eq!(
             status.code(),
             Some(3),
-            "the older copy leads: {:?} {}",
-            older.said_since(0),
+            "the older copy became the primary: {:?} {}",
+            older.events_since(0),
             older.stderr()
         );
-        assert!(!older.said_since(0).contains(&Said::Ready));
+        assert!(!older.events_since(0).contains(&OutputEvent::Ready));
         assert!(
             older
                 .stderr()
                 .lines()
                 .last()
                 .is_some_and(|line| line.contains("; ")),
-            "no cure: {}",
+            "the error has no hint: {}",
             older.stderr()
         );
         drop((older, newer));

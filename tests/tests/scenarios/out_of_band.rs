@@ -5,8 +5,8 @@ use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use tests::disk::{Disk, chosen_kind};
-use tests::engine::{PATIENCE, Said, command, wait_for};
+use tests::disk::{Disk, configured_fs_type};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, command, wait_for};
 use tests::hosts::Link;
 use tests::lab::{Lab, scenario};
 use tests::pair::Pair;
@@ -20,12 +20,15 @@ fn populate(pair: &mut Pair) -> Versions {
     pair.start();
     write_files(&pair.mounted(), "good", FILES);
     pair.sync();
-    Versions::of(&pair.replica())
+    Versions::read(&pair.replica())
 }
 
 fn stop(pair: &mut Pair) {
-    pair.primary.take().expect("the primary runs").stop();
-    pair.secondary.take().expect("the secondary runs").stop();
+    pair.primary.take().expect("the primary is running").stop();
+    pair.secondary
+        .take()
+        .expect("the secondary is running")
+        .stop();
     wait_for_clock(&pair.a.dir);
 }
 
@@ -39,11 +42,11 @@ pub fn wait_for_clock(scratch: &Path) {
             .expect("stat")
     };
     let start = now();
-    wait_for(PATIENCE, || (now() > start).then_some(())).expect("the clock advances");
+    wait_for(DEFAULT_TIMEOUT, || (now() > start).then_some(())).expect("the clock advances");
 }
 
 /// Like `rm -rf DIR/*`, which leaves `.understudy`.
-fn empty(root: &Path) {
+fn remove_files(root: &Path) {
     fs::remove_file(root.join("top")).expect("remove");
     fs::remove_dir_all(root.join("base")).expect("remove");
 }
@@ -51,7 +54,7 @@ fn empty(root: &Path) {
 /// Starts the pair and waits until the scan's findings have been replicated.
 fn converge(pair: &mut Pair) {
     pair.start();
-    wait_for(PATIENCE, || {
+    wait_for(DEFAULT_TIMEOUT, || {
         let found = differences(&pair.mounted(), &pair.replica(), &Ignore::default());
         found.is_empty().then_some(())
     });
@@ -64,7 +67,7 @@ fn an_emptied_primary_does_not_destroy_the_secondary() {
         let mut pair = Pair::prepare(lab);
         let good = populate(&mut pair);
         stop(&mut pair);
-        empty(&pair.dir_a);
+        remove_files(&pair.dir_a);
         converge(&mut pair);
         good.assert_preserved(&pair.replica());
         pair.finish();
@@ -76,10 +79,13 @@ fn a_primary_emptied_after_a_crash_does_not_destroy_the_secondary() {
     scenario("oob-crashed", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         let good = populate(&mut pair);
-        pair.primary.take().expect("the primary runs").kill();
-        pair.secondary.take().expect("the secondary runs").stop();
+        pair.primary.take().expect("the primary is running").kill();
+        pair.secondary
+            .take()
+            .expect("the secondary is running")
+            .stop();
         // The dead mount exists only in the host's mount namespace.
-        empty(&pair.dir_a);
+        remove_files(&pair.dir_a);
         converge(&mut pair);
         good.assert_preserved(&pair.replica());
         pair.finish();
@@ -117,7 +123,7 @@ fn the_modification_is_remembered_across_a_change_of_role() {
         let mut pair = Pair::prepare(lab);
         let good = populate(&mut pair);
         stop(&mut pair);
-        empty(&pair.dir_b);
+        remove_files(&pair.dir_b);
         let mut emptied = pair.receive().spawn();
         emptied.wait_ready();
         emptied.stop();
@@ -140,15 +146,18 @@ fn files_added_to_a_stopped_secondary_are_preserved_before_the_resync() {
         let mut pair = Pair::prepare(lab);
         populate(&mut pair);
         let mark = pair.primary().mark();
-        pair.secondary.take().expect("the secondary runs").stop();
+        pair.secondary
+            .take()
+            .expect("the secondary is running")
+            .stop();
         pair.wait_alone_since(mark);
         write_files(&pair.mounted(), "primary", &["another"]);
         wait_for_clock(&pair.b.dir);
         let paths: Vec<String> = (0..1500).map(|n| format!("new/{n}")).collect();
         let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
         write_files(&pair.dir_b, "local", &paths);
-        let edited = Versions::of(&pair.dir_b);
-        pair.secondary_returns();
+        let edited = Versions::read(&pair.dir_b);
+        pair.restart_secondary();
         edited.assert_preserved(&pair.dir_b);
         pair.finish();
     });
@@ -162,10 +171,13 @@ fn stopped_with_dirty_file(lab: &Arc<Lab>) -> Pair {
     let mut pair = Pair::prepare(lab);
     populate(&mut pair);
     let mark = pair.primary().mark();
-    pair.secondary.take().expect("the secondary runs").stop();
+    pair.secondary
+        .take()
+        .expect("the secondary is running")
+        .stop();
     pair.wait_alone_since(mark);
     write_files(&pair.mounted(), "degraded", &["top"]);
-    pair.primary.take().expect("the primary runs").stop();
+    pair.primary.take().expect("the primary is running").stop();
     wait_for_clock(&pair.a.dir);
     pair
 }
@@ -182,7 +194,7 @@ fn resync_with_slow_scans(pair: &mut Pair) {
 fn a_slow_scan_protects_the_secondary_from_an_edited_dirty_file() {
     scenario("oob-slow-primary", LIMIT, |lab| {
         let mut pair = stopped_with_dirty_file(lab);
-        let good = Versions::of(&pair.dir_b);
+        let good = Versions::read(&pair.dir_b);
         write_files(&pair.dir_a, "edited", &["top"]);
         resync_with_slow_scans(&mut pair);
         good.assert_preserved(&pair.replica());
@@ -194,7 +206,7 @@ fn a_slow_scan_preserves_an_edit_that_the_resync_reverts() {
     scenario("oob-slow-secondary", LIMIT, |lab| {
         let mut pair = stopped_with_dirty_file(lab);
         write_files(&pair.dir_b, "edited", &["top"]);
-        let edited = Versions::of(&pair.dir_b);
+        let edited = Versions::read(&pair.dir_b);
         resync_with_slow_scans(&mut pair);
         edited.assert_preserved(&pair.replica());
     });
@@ -204,19 +216,19 @@ fn a_slow_scan_preserves_an_edit_that_the_resync_reverts() {
 fn with_blocked_resync(lab: &Arc<Lab>) -> Pair {
     let (a, b) = (lab.host("a"), lab.host("b"));
     let (dir_a, dir_b) = (a.dir.join("data"), b.small_disk("disk", "ext4", 64));
-    let mut pair = Pair::on(lab, a, b, dir_a, dir_b.join("data"));
+    let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b.join("data"));
     populate(&mut pair);
     fs::write(pair.mounted().join("base/big"), vec![7; 24 << 20]).expect("write");
     pair.sync();
-    let good = Versions::of(&pair.replica());
+    let good = Versions::read(&pair.replica());
     stop(&mut pair);
-    empty(&pair.dir_a);
+    remove_files(&pair.dir_a);
     pair.secondary = Some(pair.receive().spawn());
     pair.secondary().wait_ready();
     for _ in 0..2 {
         let mut primary = pair.mount().spawn();
-        primary.wait_since(0, "the failed conflict copy", PATIENCE, |said| {
-                matches!(said, Said::State { reason, .. } if reason.contains("not enough free space"))
+        primary.wait_since(0, "the failed conflict copy", DEFAULT_TIMEOUT, |event| {
+                matches!(event, OutputEvent::State { reason, .. } if reason.contains("not enough free space"))
             });
         primary.kill();
         good.assert_in(&pair.replica());
@@ -230,9 +242,12 @@ fn without_space_for_the_copy_nothing_is_replaced() {
     scenario("oob-no-space", LIMIT, |lab| {
         let mut pair = with_blocked_resync(lab);
         // Deleting what is not needed on the secondary makes the copy fit.
-        pair.secondary.take().expect("the secondary runs").stop();
+        pair.secondary
+            .take()
+            .expect("the secondary is running")
+            .stop();
         fs::remove_file(pair.replica().join("base/big")).expect("remove");
-        let rest = Versions::of(&pair.replica());
+        let rest = Versions::read(&pair.replica());
         converge(&mut pair);
         rest.assert_preserved(&pair.replica());
         pair.finish();
@@ -256,17 +271,17 @@ fn a_copy_that_does_not_fit_can_be_waived() {
 fn a_primary_restored_from_an_image_does_not_destroy_the_secondary() {
     scenario("oob-image", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
-        let mut disk = Disk::new(&a, &chosen_kind(), 256);
-        let (dir_a, dir_b) = (disk.at().join("data"), b.dir.join("data"));
-        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        let mut disk = Disk::new(&a, &configured_fs_type(), 256);
+        let (dir_a, dir_b) = (disk.mount_point().join("data"), b.dir.join("data"));
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         populate(&mut pair);
         stop(&mut pair);
-        let image = disk.image(&pair.a);
+        let image = disk.snapshot(&pair.a);
         pair.start();
         write_files(&pair.mounted(), "newer", &["top", "later"]);
         stop(&mut pair);
-        let newer = Versions::of(&pair.replica());
-        disk.put_back(&pair.a, &image);
+        let newer = Versions::read(&pair.replica());
+        disk.restore(&pair.a, &image);
         pair.start();
         newer.assert_preserved(&pair.replica());
         pair.finish();
@@ -282,7 +297,7 @@ fn removing_an_exclude_pattern_keeps_the_local_files_and_converges() {
         pair.start_with(&exclude);
         // Written through the backing directory, as in an earlier period as the primary.
         write_files(&pair.dir_b, "secondary", &["logs/both", "logs/b"]);
-        let local = Versions::of(&pair.replica());
+        let local = Versions::read(&pair.replica());
         stop(&mut pair);
         pair.start();
         local.assert_preserved(&pair.replica());

@@ -1,5 +1,5 @@
-//! An overlay whose upper directory is replicated, as containers' storage has it: what was removed there or renamed away leaves
-//! marks of its own (whiteouts, opaque directories), which the other node has to have as well.
+//! An overlayfs whose upper directory is replicated, as in container storage. Removals and renames
+//! create whiteouts and opaque directories, which must be replicated too.
 
 use super::LIMIT;
 use std::path::Path;
@@ -7,13 +7,13 @@ use tests::hosts::Host;
 use tests::lab::scenario;
 use tests::pair::Pair;
 
-/// `$1` is the host's scratch directory, `$2` the replicated one.
-const MOUNT: &str = r#"set -e
+/// `$1` is the host's scratch directory, and `$2` the replicated directory.
+const MOUNT_SCRIPT: &str = r#"set -e
 cd "$1"; mkdir -p lower/dir/below merged "$2/upper" "$2/work"
 for name in kept changed removed renamed covered dir/inner dir/below/deep; do echo "lower $name" > "lower/$name"; done
 mount -t overlay overlay -o "lowerdir=lower,upperdir=$2/upper,workdir=$2/work" merged"#;
 
-const WORK: &str = r#"set -e
+const WORKLOAD_SCRIPT: &str = r#"set -e
 cd "$1/merged"
 echo more >> changed
 rm removed
@@ -25,13 +25,13 @@ for n in $(seq 1 2 200); do mv "file$n" "dir/file$n"; done
 ln dir/file1 link; chmod 4750 link; setfattr -n user.colour -v red link
 for n in $(seq 50); do echo "$n" > kept.new; mv kept.new kept; done"#;
 
-const LOOK: &str = r#"cd "$1/merged"; find . -type f | sort | xargs grep -H ''; find . -printf '%p %y %m %n\n' | grep -v '^\. ' | sort"#;
+const LIST_SCRIPT: &str = r#"cd "$1/merged"; find . -type f | sort | xargs grep -H ''; find . -printf '%p %y %m %n\n' | grep -v '^\. ' | sort"#;
 
-fn run(host: &Host, words: &str, dir: &Path) -> String {
+fn run_script(host: &Host, script: &str, dir: &Path) -> String {
     host.run([
         "sh".as_ref(),
         "-c".as_ref(),
-        words.as_ref(),
+        script.as_ref(),
         "-".as_ref(),
         host.dir.as_os_str(),
         dir.as_os_str(),
@@ -39,28 +39,28 @@ fn run(host: &Host, words: &str, dir: &Path) -> String {
 }
 
 #[test]
-fn an_overlay_lives_in_the_directory() {
+fn overlay_upper_directory_is_replicated() {
     scenario("overlay", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
-        run(&pair.a, MOUNT, &pair.dir_a);
-        run(&pair.a, WORK, &pair.dir_a);
+        run_script(&pair.a, MOUNT_SCRIPT, &pair.dir_a);
+        run_script(&pair.a, WORKLOAD_SCRIPT, &pair.dir_a);
         let (merged, replica) = (pair.a.dir.join("merged"), pair.dir_b.clone());
-        let expected = run(&pair.a, LOOK, &pair.dir_a);
+        let expected = run_script(&pair.a, LIST_SCRIPT, &pair.dir_a);
         assert!(
             expected.contains("./kept:50")
                 && !expected.contains("removed")
                 && !expected.contains("./renamed"),
             "{expected}"
         );
-        // What a rename left behind alone, a device without a number, is an object like any other.
+        // A whiteout left by a rename (a character device 0:0) is replicated like any other object.
         let whiteouts = "find \"$2/upper\" -type c -printf '%P %m\n' | sort";
-        assert!(run(&pair.a, whiteouts, &pair.dir_a).contains("renamed 0"));
-        pair.must_be_equal();
+        assert!(run_script(&pair.a, whiteouts, &pair.dir_a).contains("renamed 0"));
+        pair.assert_equal();
         pair.a.run(["umount".as_ref(), merged.as_os_str()]);
         pair.finish();
-        // Another machine lays the replica over a lower directory of its own.
+        // A third host mounts the replica over its own copy of the lower directory.
         let other = lab.host("c");
-        run(&other, MOUNT, &replica);
-        assert_eq!(run(&other, LOOK, &replica), expected);
+        run_script(&other, MOUNT_SCRIPT, &replica);
+        assert_eq!(run_script(&other, LIST_SCRIPT, &replica), expected);
     });
 }

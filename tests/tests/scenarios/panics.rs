@@ -1,28 +1,32 @@
-//! A thread panics: its process ends at once, so that the other side acts. It used to live on without that thread: writes
-//! waited for ever, and both sides said that they were in sync.
+//! A panic in any thread must terminate the engine immediately, so that the peer reacts.
+//!
+//! Regression tests: the process kept running without that thread, writes hung, and both nodes
+//! reported that they were in sync.
 
 use crate::LIMIT;
 use std::fs;
-use tests::engine::{Engine, PATIENCE};
+use tests::engine::{DEFAULT_TIMEOUT, Engine};
 use tests::lab::scenario;
 use tests::pair::Pair;
 
-fn must_end(mut engine: Engine) {
-    let status = engine.wait_exit(PATIENCE);
+fn assert_exits_after_panic(mut engine: Engine) {
+    let status = engine.wait_exit(DEFAULT_TIMEOUT);
     assert_eq!(status.code(), Some(1), "{status}");
-    let told = engine.stderr();
+    let stderr = engine.stderr();
     assert!(
-        told.lines()
-            .any(|line| line.starts_with("understudy: a fault of the program")),
-        "{told}"
+        stderr
+            .lines()
+            .any(|line| line.starts_with("understudy: internal error")),
+        "{stderr}"
     );
 }
 
 #[test]
-fn a_secondary_that_panics_is_gone() {
+fn panic_terminates_secondary() {
     scenario("panic-secondary", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        // The end of the resync, the checkpoint after it, and the flush that is asked for below.
+        // The three flushes are the end of the resync, the following checkpoint, and the `sync`
+        // below.
         pair.secondary = Some(
             pair.receive()
                 .env("UNDERSTUDY_TEST_PANIC", "flushed-all:3")
@@ -37,16 +41,16 @@ fn a_secondary_that_panics_is_gone() {
             .args(["sync", "pair", "--timeout", "60s"])
             .output()
             .expect("run nsenter");
-        must_end(pair.secondary.take().expect("it was started"));
+        assert_exits_after_panic(pair.secondary.take().expect("the engine was started"));
         pair.wait_alone_since(mark);
-        fs::write(pair.mounted().join("file"), "alone").expect("the application goes on");
-        pair.secondary_returns();
+        fs::write(pair.mounted().join("file"), "alone").expect("the application can still write");
+        pair.restart_secondary();
         pair.finish();
     });
 }
 
 #[test]
-fn a_primary_that_panics_is_gone() {
+fn panic_terminates_primary() {
     scenario("panic-primary", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(pair.receive().spawn());
@@ -56,10 +60,12 @@ fn a_primary_that_panics_is_gone() {
         pair.wait_in_sync();
         let mark = pair.secondary().mark();
         fs::write(pair.mounted().join("file"), "never acknowledged")
-            .expect_err("nobody is there to answer");
-        must_end(pair.primary.take().expect("it was started"));
+            .expect_err("the engine dies before it replies");
+        assert_exits_after_panic(pair.primary.take().expect("the engine was started"));
         pair.secondary()
-            .wait_since(mark, "WAIT", PATIENCE, |said| said.is_state("WAIT"));
+            .wait_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
+                event.is_state("WAIT")
+            });
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();

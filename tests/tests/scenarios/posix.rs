@@ -1,5 +1,5 @@
-//! Suites of others on the mount: pjdfstest (names, attributes, permissions) and fsx (contents,
-//! mappings). They pass on the plain directory, so they must pass on the mount.
+//! Runs third-party test suites on the mount: pjdfstest (names, attributes, permissions) and fsx
+//! (content, mappings). They pass on a plain directory, so they must pass on the mount.
 
 use std::fs;
 use std::path::Path;
@@ -11,8 +11,8 @@ use tests::rng::seed;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Users that every Debian has stand in for the suite's own.
-const PJDFSTEST: &str = r#"
+/// The suite's configuration. It uses accounts that exist on every Debian system.
+const PJDFSTEST_CONFIG: &str = r#"
 [features]
 posix_fallocate = {}
 utimensat = {}
@@ -25,7 +25,7 @@ allow_remount = false
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 "#;
 
-const FSX: &str = r#"
+const FSX_CONFIG: &str = r#"
 flen = 262144
 [opsize]
 max = 65536
@@ -45,17 +45,17 @@ sendfile = 1
 copy_file_range = 3
 "#;
 
-/// Runs the suite at a short path: the names of its sockets must fit into 108 bytes.
-fn pjdfstest(host: &Host, dir: &Path) {
+/// Runs the suite under a short path, because its socket paths must fit in 108 bytes.
+fn run_pjdfstest(host: &Host, dir: &Path) {
     let short = Path::new("/mnt");
     host.run([Path::new("mount"), Path::new("--bind"), dir, short]);
-    pjdfstest_at(host, short);
+    run_pjdfstest_at(host, short);
     host.run([Path::new("umount"), short]);
 }
 
-fn pjdfstest_at(host: &Host, dir: &Path) {
+fn run_pjdfstest_at(host: &Host, dir: &Path) {
     let config = host.dir.join("pjdfstest.toml");
-    fs::write(&config, PJDFSTEST).expect("write");
+    fs::write(&config, PJDFSTEST_CONFIG).expect("write");
     let output = host.try_run([
         tool("pjdfstest").as_path(),
         Path::new("-c"),
@@ -81,9 +81,9 @@ fn pjdfstest_at(host: &Host, dir: &Path) {
     eprintln!("pjdfstest on {}: {summary}", dir.display());
 }
 
-fn fsx(host: &Host, dir: &Path, seed: u64) {
+fn run_fsx(host: &Host, dir: &Path, seed: u64) {
     let config = host.dir.join("fsx.toml");
-    fs::write(&config, FSX).expect("write");
+    fs::write(&config, FSX_CONFIG).expect("write");
     let artifacts = host.dir.join("fsx");
     fs::create_dir_all(&artifacts).expect("create");
     let seed = (seed & 0x7fff_ffff).to_string();
@@ -107,25 +107,25 @@ fn the_suites_pass_on_a_plain_directory() {
         let host = lab.host("a");
         let dir = host.dir.join("plain");
         fs::create_dir(&dir).expect("create");
-        pjdfstest(&host, &dir);
-        fsx(&host, &dir, seed("fsx"));
+        run_pjdfstest(&host, &dir);
+        run_fsx(&host, &dir, seed("fsx"));
     });
 }
 
 #[test]
-fn pjdfstest_on_the_mount() {
+fn pjdfstest_passes_on_the_mount() {
     scenario("pjdfstest", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
-        pjdfstest(&pair.a, &pair.dir_a);
+        run_pjdfstest(&pair.a, &pair.dir_a);
         pair.finish();
     });
 }
 
 #[test]
-fn fsx_on_the_mount() {
+fn fsx_passes_on_the_mount() {
     scenario("fsx", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
-        fsx(&pair.a, &pair.dir_a, seed("fsx"));
+        run_fsx(&pair.a, &pair.dir_a, seed("fsx"));
         pair.finish();
     });
 }

@@ -1,5 +1,5 @@
-//! PostgreSQL on the mount: its host is killed under load, the secondary's directory is started,
-//! and every acknowledged transaction is there.
+//! PostgreSQL on the mount. Its host is killed under load, and a server started on the secondary's
+//! directory must have every acknowledged transaction.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use tests::engine::wait_for;
 use tests::hosts::Host;
 use tests::lab::scenario;
 use tests::pair::Pair;
-use tests::sql::{COUNT, Clients, TABLE, must_hold, postgresql_program};
+use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost, postgresql_program};
 
 const LIMIT: Duration = Duration::from_secs(240);
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Database<'a> {
     host: &'a Host,
@@ -47,24 +47,24 @@ impl<'a> Database<'a> {
         command
     }
 
-    fn must(&self, name: &str, words: &[&str]) -> String {
+    fn run_checked(&self, name: &str, arguments: &[&str]) -> String {
         let output = self
             .command(name)
-            .args(words)
+            .args(arguments)
             .stdin(Stdio::null())
             .output()
             .expect("run");
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(
             output.status.success(),
-            "{name} {words:?}: {text}{}",
+            "{name} {arguments:?}: {text}{}",
             String::from_utf8_lossy(&output.stderr)
         );
         text
     }
 
     fn path(&self) -> &str {
-        self.data.to_str().expect("a plain name")
+        self.data.to_str().expect("the path is valid UTF-8")
     }
 
     fn start(&mut self) {
@@ -90,7 +90,7 @@ impl<'a> Database<'a> {
                 .spawn()
                 .expect("run postgres"),
         );
-        let ready = wait_for(START, || {
+        let ready = wait_for(START_TIMEOUT, || {
             self.command("pg_isready")
                 .arg("-q")
                 .status()
@@ -101,12 +101,12 @@ impl<'a> Database<'a> {
     }
 
     fn stop(&mut self) {
-        self.must("pg_ctl", &["stop", "-D", self.path(), "-m", "fast", "-W"]);
-        let _ = self.server.take().expect("runs").wait();
+        self.run_checked("pg_ctl", &["stop", "-D", self.path(), "-m", "fast", "-W"]);
+        let _ = self.server.take().expect("the process is running").wait();
     }
 
     fn sql(&self, statement: &str) -> String {
-        self.must("psql", &[&PSQL[..], &["-c", statement]].concat())
+        self.run_checked("psql", &[&PSQL[..], &["-c", statement]].concat())
     }
 }
 
@@ -114,7 +114,7 @@ fn initialise(host: &Host, dir: &Path) {
     host.run([Path::new("chown"), Path::new("postgres:"), dir]);
     host.run([Path::new("chmod"), Path::new("700"), dir]);
     let database = Database::new(host, dir);
-    database.must(
+    database.run_checked(
         "initdb",
         &[
             "-D",
@@ -127,11 +127,12 @@ fn initialise(host: &Host, dir: &Path) {
     );
 }
 
-/// Loads, works until some transactions are acknowledged, then cuts the power by `cut`.
-fn work(mut database: Database<'_>, cut: impl FnOnce()) -> Vec<u32> {
+/// Runs a workload until some transactions are acknowledged, then calls `cut_power`. Returns each
+/// client's last acknowledged row.
+fn crash_under_load(mut database: Database<'_>, cut_power: impl FnOnce()) -> Vec<u32> {
     database.start();
-    database.sql(TABLE);
-    database.must("pgbench", &["-i", "-q", "-s", "2"]);
+    database.sql(CREATE_TABLE);
+    database.run_checked("pgbench", &["-i", "-q", "-s", "2"]);
     let mut load = database.command("pgbench");
     let load = load
         .args(["-n", "-c", "4", "-T", "120"])
@@ -146,49 +147,59 @@ fn work(mut database: Database<'_>, cut: impl FnOnce()) -> Vec<u32> {
     };
     let clients = Clients::start(3, shell, |n| format!("\\echo {n}"));
     clients.wait_acknowledged(1500, Duration::from_secs(90));
-    cut();
-    let acknowledged = clients.after_crash();
-    let _ = (load.wait(), database.server.take().expect("runs").wait());
+    cut_power();
+    let acknowledged = clients.stop_and_join();
+    let _ = (
+        load.wait(),
+        database
+            .server
+            .take()
+            .expect("the process is running")
+            .wait(),
+    );
     acknowledged
 }
 
-fn prove(mut database: Database<'_>, acknowledged: &[u32]) {
+fn recover_and_verify(mut database: Database<'_>, acknowledged: &[u32]) {
     database.start();
-    must_hold(&database.sql(COUNT), acknowledged);
-    database.must(
+    assert_no_rows_lost(&database.sql(COUNT_ROWS), acknowledged);
+    database.run_checked(
         "pg_amcheck",
         &["--all", "--install-missing", "--heapallindexed"],
     );
     database.stop();
-    database.must("pg_checksums", &["--check", "-D", database.path()]);
+    database.run_checked("pg_checksums", &["--check", "-D", database.path()]);
 }
 
 #[test]
-fn postgres_survives_its_host() {
+fn postgres_survives_host_loss() {
     scenario("postgres", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
         initialise(&pair.a, &pair.dir_a);
-        let init = pair.a.first_process();
-        let acknowledged = work(Database::new(&pair.a, &pair.dir_a), || {
+        let init = pair.a.init_pid();
+        let acknowledged = crash_under_load(Database::new(&pair.a, &pair.dir_a), || {
             tests::hosts::kill(init, rustix::process::Signal::KILL);
         });
         pair.secondary().wait_state("WAIT", "uptodate");
-        pair.secondary.take().expect("runs").stop();
-        prove(Database::new(&pair.b, &pair.dir_b), &acknowledged);
+        pair.secondary
+            .take()
+            .expect("the process is running")
+            .stop();
+        recover_and_verify(Database::new(&pair.b, &pair.dir_b), &acknowledged);
     });
 }
 
 #[test]
-fn the_proof_works_on_a_plain_directory() {
+fn postgres_recovers_on_a_plain_directory() {
     scenario("postgres-plain", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let dir = a.dir.join("data");
         fs::create_dir(&dir).expect("create");
         initialise(&a, &dir);
-        let init = a.first_process();
-        let acknowledged = work(Database::new(&a, &dir), || {
+        let init = a.init_pid();
+        let acknowledged = crash_under_load(Database::new(&a, &dir), || {
             tests::hosts::kill(init, rustix::process::Signal::KILL)
         });
-        prove(Database::new(&b, &dir), &acknowledged);
+        recover_and_verify(Database::new(&b, &dir), &acknowledged);
     });
 }

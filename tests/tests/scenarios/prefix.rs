@@ -1,50 +1,51 @@
-//! A live secondary shows, at every moment, one point of the acknowledged history; and after a cut
-//! at a random moment nothing acknowledged is missing.
+//! Prefix consistency: at every moment, a running secondary shows one point of the acknowledged
+//! history. After a power cut at a random moment, no acknowledged operation is missing.
 
 use crate::{THREADS, WORK};
 use std::time::Duration;
 use tests::lab::scenario;
-use tests::ledger::{Run, check_final, check_live, read_all};
+use tests::ledger::{Workload, check_final, check_live, read_all};
 use tests::pair::Pair;
 use tests::rng::{Rng, seed};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
 #[test]
-fn a_reader_on_the_secondary_sees_a_prefix() {
+fn reader_on_secondary_sees_a_prefix() {
     scenario("prefix-live", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
-        let run = Run::start(&pair.mounted(), 8, seed("prefix-live"), true);
+        let workload = Workload::start(&pair.mounted(), 8, seed("prefix-live"), true);
         for round in 1..=100 {
-            run.wait_acknowledged(round * 40, WORK);
+            workload.wait_acknowledged(round * 40, WORK);
             let seen = read_all(&pair.replica(), 8);
-            check_live(&run.notes(), &seen).must_be_clean();
+            check_live(&workload.history(), &seen).assert_clean();
         }
-        run.stop();
+        workload.stop();
         pair.finish();
     });
 }
 
 #[test]
-fn a_cut_at_any_moment_loses_nothing() {
+fn power_cut_loses_no_acknowledged_operation() {
     scenario("prefix-cut", LIMIT, |lab| {
         let seed = seed("prefix-cut");
         let mut rng = Rng::new(seed);
         for round in 0..5 {
             let mut pair = Pair::in_sync(lab);
-            let run = Run::start(&pair.mounted(), THREADS, rng.number(), false);
-            run.wait_acknowledged(200 + rng.below(2000), WORK);
-            // Not on an event of the run: the cut is to hit operations in flight.
+            let workload = Workload::start(&pair.mounted(), THREADS, rng.next_u64(), false);
+            workload.wait_acknowledged(200 + rng.below(2000), WORK);
+            // Add a random delay instead of waiting for an event, so that the power cut hits
+            // operations in flight.
             std::thread::sleep(Duration::from_micros(rng.below(3000)));
             pair.a.power_off();
-            let notes = run.after_crash();
+            let history = workload.stop_after_crash();
             pair.secondary().wait_state("WAIT", "uptodate");
-            let verdict = check_final(&notes, &read_all(&pair.replica(), THREADS));
-            verdict.must_be_clean();
-            pair.secondary.take().expect("runs").stop();
+            let result = check_final(&history, &read_all(&pair.replica(), THREADS));
+            result.assert_clean();
+            pair.secondary.take().expect("the engine is running").stop();
             eprintln!(
                 "round {round}: {} acknowledged, none lost",
-                verdict.acknowledged
+                result.acknowledged
             );
             lab.clear();
         }

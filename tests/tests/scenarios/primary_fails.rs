@@ -1,21 +1,21 @@
-//! The file system beneath the primary fails (its kernel makes it read-only): applications get errors, and a
-//! loss of the secondary that cannot be recorded ends the engine instead of being passed over.
+//! The primary's backing file system fails and becomes read-only. Applications get errors, and if
+//! the loss of the secondary cannot be recorded, the engine exits instead of ignoring it.
 
 use crate::LIMIT;
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::path::Path;
-use tests::engine::PATIENCE;
+use tests::engine::DEFAULT_TIMEOUT;
 use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn primary_fails() {
+fn failed_backing_file_system_stops_primary() {
     scenario("primary-fails", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let disk = a.small_disk("disk", "ext4", 96);
         let dir_b = b.dir.join("data");
-        let mut pair = Pair::on(lab, a, b, disk.join("data"), dir_b);
+        let mut pair = Pair::on_hosts(lab, a, b, disk.join("data"), dir_b);
         pair.start();
         fs::write(pair.mounted().join("file"), "acknowledged").expect("write");
         pair.sync();
@@ -35,22 +35,25 @@ fn primary_fails() {
         let file = fs::File::options()
             .write(true)
             .open(pair.mounted().join("file"));
-        pair.secondary.take().expect("runs").kill();
-        let mut primary = pair.primary.take().expect("runs");
+        pair.secondary.take().expect("the engine is running").kill();
+        let mut primary = pair.primary.take().expect("the engine is running");
         let written = file.and_then(|mut file| file.write_all(b"while alone"));
-        assert!(written.is_err(), "acknowledged what is nowhere recorded");
-        let status = primary.wait_exit(PATIENCE);
+        assert!(
+            written.is_err(),
+            "a write was acknowledged although the loss was not recorded"
+        );
+        let status = primary.wait_exit(DEFAULT_TIMEOUT);
         assert_eq!(status.code(), Some(1), "{status}: {}", primary.stderr());
         assert_eq!(
-            fs::read_to_string(pair.replica().join("file")).expect("the replica"),
+            fs::read_to_string(pair.replica().join("file")).expect("read the replica"),
             "acknowledged"
         );
     });
 }
 
-/// Somebody ended the mount's connection: the engine took that for an end in order.
+/// Regression test: the engine mistook an externally aborted FUSE connection for a clean shutdown.
 #[test]
-fn its_connection_is_aborted() {
+fn aborted_fuse_connection_is_reported() {
     scenario("aborted", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         let abort = "mount -t fusectl none /mnt && echo 1 > /mnt/$(stat -c %Ld \"$1\")/abort";
@@ -59,16 +62,16 @@ fn its_connection_is_aborted() {
             "-c",
             abort,
             "-",
-            pair.dir_a.to_str().expect("a plain path"),
+            pair.dir_a.to_str().expect("the path is valid UTF-8"),
         ]);
-        let told = || {
+        let is_reported = || {
             pair.primary()
                 .stderr()
-                .contains("connection to this engine was ended")
+                .contains("connection to this engine was closed")
                 .then_some(())
         };
         assert!(
-            tests::engine::wait_for(crate::WORK, told).is_some(),
+            tests::engine::wait_for(crate::WORK, is_reported).is_some(),
             "{}",
             pair.primary().stderr()
         );

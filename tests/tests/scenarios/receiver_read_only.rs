@@ -1,4 +1,4 @@
-//! While the secondary runs, its directory can be read and not changed by others.
+//! While the secondary is running, other processes can read its directory but not modify it.
 
 use crate::LIMIT;
 use std::fs;
@@ -7,7 +7,7 @@ use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn receiver_read_only() {
+fn secondary_directory_is_read_only_while_running() {
     scenario("read-only", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
         fs::write(pair.mounted().join("file"), "content").expect("write");
@@ -31,9 +31,9 @@ fn receiver_read_only() {
                 ErrorKind::ReadOnlyFilesystem
             );
         }
-        // A reader does not disturb the end, and afterwards the directory is an ordinary one.
-        pair.primary.take().expect("runs").stop();
-        pair.secondary.take().expect("runs").stop();
+        // A reader does not block the shutdown, and afterwards the directory is writable again.
+        pair.primary.take().expect("the engine is running").stop();
+        pair.secondary.take().expect("the engine is running").stop();
         fs::write(pair.replica().join("new"), "").expect("writable again");
     });
 }

@@ -1,12 +1,13 @@
-//! Somebody does without us again: directories are plain ones, with every file in them and nothing of ours; and what he could miss
-//! later is refused first.
+//! `understudy release` turns replicas back into plain directories, with all files and no
+//! Understudy metadata. If that would lose something the operator may need, it is refused until
+//! confirmed.
 
 use std::fs;
 use std::path::Path;
 use std::process::Output;
 use std::time::Duration;
 use tests::engine::command;
-use tests::files::varied_tree;
+use tests::files::create_varied_tree;
 use tests::hosts::Host;
 use tests::lab::scenario;
 use tests::pair::Pair;
@@ -14,64 +15,67 @@ use tests::tree::{Ignore, differences};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-fn release(host: &Host, words: &[&str]) -> Output {
+fn release(host: &Host, arguments: &[&str]) -> Output {
     command(host)
         .arg("release")
-        .args(words)
+        .args(arguments)
         .output()
         .expect("run nsenter")
 }
 
 #[track_caller]
-fn refused(output: &Output, why: &str) {
-    let said = String::from_utf8_lossy(&output.stderr);
+fn assert_refused(output: &Output, expected: &str) {
+    let text = String::from_utf8_lossy(&output.stderr);
     assert!(
-        output.status.code() == Some(3) && said.contains(why),
-        "{:?}: {said}",
+        output.status.code() == Some(3) && text.contains(expected),
+        "{:?}: {text}",
         output.status
     );
 }
 
-fn released(host: &Host, words: &[&str], root: &Path, says: &str) {
-    let output = release(host, words);
-    let said = String::from_utf8_lossy(&output.stdout);
+fn assert_released(host: &Host, arguments: &[&str], root: &Path, expected: &str) {
+    let output = release(host, arguments);
+    let text = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.success() && said.contains(says),
-        "{said}{}",
+        output.status.success() && text.contains(expected),
+        "{text}{}",
         String::from_utf8_lossy(&output.stderr)
     );
     assert!(!root.join(".understudy").exists());
-    fs::write(root.join("written without us"), "x").expect("it can be written to");
+    fs::write(root.join("written without us"), "x").expect("the directory is writable");
     assert!(
         release(host, &[]).stdout.is_empty(),
-        "there is nothing more to release"
+        "nothing must remain to be released"
     );
 }
 
 #[test]
-fn a_released_directory_is_a_plain_one() {
+fn released_directory_becomes_plain_directory() {
     scenario("released", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
-        varied_tree(&pair.mounted());
+        create_varied_tree(&pair.mounted());
         pair.sync();
-        refused(&release(&pair.a, &["--dry-run"]), "pair runs here");
-        refused(&release(&pair.b, &[]), "pair runs here");
-        pair.secondary.take().expect("it runs").stop();
+        assert_refused(
+            &release(&pair.a, &["--dry-run"]),
+            "pair is running on this node",
+        );
+        assert_refused(&release(&pair.b, &[]), "pair is running on this node");
+        pair.secondary.take().expect("the engine is running").stop();
         pair.primary().wait_state("ALONE", "uptodate");
         let (a, b) = (pair.a.view(&pair.dir_a), pair.b.view(&pair.dir_b));
         let kept = b.join(".understudy/kept/old");
         fs::create_dir_all(&kept).expect("mkdir");
         fs::write(kept.join("manifest.json"), "{}").expect("write");
-        refused(&release(&pair.b, &[]), "--accept kept");
-        // It advised a command that released every module of the node.
-        refused(
+        assert_refused(&release(&pair.b, &[]), "--accept kept");
+        // Regression test: the hint suggested a command that released every module on the node.
+        assert_refused(
             &release(&pair.b, &["pair"]),
             "`understudy release pair --accept kept`",
         );
         assert!(kept.exists());
-        released(&pair.b, &["pair", "--accept", "kept"], &b, "older");
-        pair.primary.take().expect("it runs").stop();
-        released(&pair.a, &[], &a, "plain");
+        assert_released(&pair.b, &["pair", "--accept", "kept"], &b, "older");
+        pair.primary.take().expect("the engine is running").stop();
+        assert_released(&pair.a, &[], &a, "plain");
         let found = differences(&a, &b, &Ignore::default());
         assert!(found.iter().all(|line| line.contains("mtime")), "{found:?}");
     });

@@ -1,7 +1,7 @@
 //! A repair or a full resync never destroys the version that it overwrites.
 
 use crate::LIMIT;
-use crate::verify::{found, verify};
+use crate::verify::{reported_differences, verify};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tests::cluster::node::fill;
-use tests::engine::{PATIENCE, Start, command, wait_for};
-use tests::files::{copy_tree, pattern, rot};
+use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, command, wait_for};
+use tests::files::{copy_tree, corrupt_silently, pattern};
 use tests::hosts::Host;
 use tests::lab::{Lab, scenario};
 use tests::pair::{PORT, Pair};
@@ -18,20 +18,23 @@ use tests::tree::{Ignore, differences};
 
 const SIZE: usize = 200_000;
 
-/// Returns the backing directory of `dir`, below the mount that its engine has put over it.
+/// Returns the backing directory of `dir`, under the engine's mount.
 fn backing(host: &Host, dir: &Path) -> PathBuf {
     let alias = host.dir.join("backing");
-    let parent = dir.parent().expect("it has a parent");
+    let parent = dir.parent().expect("the directory has a parent");
     if !host.view(&alias).exists() {
         host.run([Path::new("mkdir"), &alias]);
         host.run([Path::new("mount"), Path::new("--bind"), parent, &alias]);
     }
-    host.view(&alias.join(dir.file_name().expect("it has a name")))
+    host.view(&alias.join(dir.file_name().expect("the directory has a name")))
 }
 
 /// Returns the exit code and the combined output of a command.
 fn run(host: &Host, arguments: &[&str]) -> (Option<i32>, String) {
-    let output = command(host).args(arguments).output().expect("run it");
+    let output = command(host)
+        .args(arguments)
+        .output()
+        .expect("run the command");
     let text = [output.stdout, output.stderr].concat();
     (output.status.code(), String::from_utf8_lossy(&text).into())
 }
@@ -64,13 +67,17 @@ fn assert_content(path: &Path, expected: &[u8]) {
 
 #[track_caller]
 fn assert_repaired((code, result): (Option<i32>, Value)) {
-    let left = result["left_count"].as_u64();
-    assert_eq!((code, left), (Some(5), Some(0)), "{result}");
+    let remaining = result["left_count"].as_u64();
+    assert_eq!((code, remaining), (Some(5), Some(0)), "{result}");
 }
 
 /// Creates `names` on the primary and starts the pair. Returns once the activity log is empty, so
 /// that an ordinary resync compares none of the files.
-fn start_with_files(pair: &mut Pair, names: &[&str], receive: impl Fn(Start) -> Start) {
+fn start_with_files(
+    pair: &mut Pair,
+    names: &[&str],
+    receive: impl Fn(EngineBuilder) -> EngineBuilder,
+) {
     for name in names {
         let path = pair.a.view(&pair.dir_a).join(name);
         fs::create_dir_all(path.parent().expect("a parent")).expect("mkdir");
@@ -85,7 +92,7 @@ fn start_with_files(pair: &mut Pair, names: &[&str], receive: impl Fn(Start) -> 
     );
     pair.primary().wait_ready();
     pair.wait_in_sync();
-    wait_for(PATIENCE, || {
+    wait_for(DEFAULT_TIMEOUT, || {
         let (_, text) = run(&pair.a, &["resync", "pair", "--estimate", "--json"]);
         let estimate: Value = serde_json::from_str(&text).ok()?;
         (estimate["marks"] == 0 && estimate["files"] == 0).then_some(())
@@ -105,8 +112,8 @@ fn repair_from_the_damaged_primary_keeps_the_good_version() {
     scenario("repair-rot", LIMIT, |lab| {
         let pair = pair_with_files(lab, &["d/one", "d/two", "d/equal"]);
         let (on_a, on_b) = (backing(&pair.a, &pair.dir_a), backing(&pair.b, &pair.dir_b));
-        let rotten_one = rot(&on_a.join("d/one"), 70_000);
-        let rotten_two = rot(&on_b.join("d/two"), 9);
+        let rotten_one = corrupt_silently(&on_a.join("d/one"), 70_000);
+        let rotten_two = corrupt_silently(&on_b.join("d/two"), 9);
 
         let (code, text) = run(&pair.a, &["verify", "pair"]);
         assert_eq!(code, Some(5), "{text}");
@@ -181,7 +188,7 @@ fn every_kind_of_difference_is_preserved(name: &'static str, arguments: &'static
                 | rustix::fs::OFlags::CLOEXEC;
             rustix::fs::open(path, flags, rustix::fs::Mode::empty()).expect("open")
         });
-        rot(&on_a.join("content"), 100);
+        corrupt_silently(&on_a.join("content"), 100);
         fs::remove_file(on_a.join("deleted")).expect("remove");
         fs::write(on_a.join("new"), "replaced on the primary").expect("write");
         fs::rename(on_a.join("new"), on_a.join("rewritten")).expect("rename");
@@ -212,8 +219,12 @@ fn every_kind_of_difference_is_preserved(name: &'static str, arguments: &'static
         assert!(lost.is_empty(), "not preserved:\n{}", lost.join("\n"));
         pair.wait_in_sync();
         pair.sync();
-        let left = differences(&on_a, &on_b, &Ignore::default());
-        assert!(left.is_empty(), "not repaired:\n{}", left.join("\n"));
+        let remaining = differences(&on_a, &on_b, &Ignore::default());
+        assert!(
+            remaining.is_empty(),
+            "not repaired:\n{}",
+            remaining.join("\n")
+        );
 
         // Equal copies produce no further conflict copy.
         let (code, text) = run(&pair.a, arguments);
@@ -238,11 +249,11 @@ fn full_resync_of_an_outdated_secondary_preserves_only_unexplained_differences()
         let mut pair = pair_with_files(lab, &["rotten", "written"]);
         pair.lose_secondary();
         fs::write(pair.mounted().join("written"), "newer").expect("write");
-        let rotten = rot(&backing(&pair.a, &pair.dir_a).join("rotten"), 5);
+        let rotten = corrupt_silently(&backing(&pair.a, &pair.dir_a).join("rotten"), 5);
         let (code, text) = run(&pair.a, &["resync", "pair", "--full", "--no-wait"]);
         assert_eq!(code, Some(0), "{text}");
-        pair.secondary_returns();
-        wait_for(PATIENCE, || {
+        pair.restart_secondary();
+        wait_for(DEFAULT_TIMEOUT, || {
             (fs::read(pair.replica().join("rotten")).ok()? == rotten).then_some(())
         })
         .expect("the full resync runs");
@@ -256,7 +267,7 @@ fn full_resync_of_an_outdated_secondary_preserves_only_unexplained_differences()
 fn repair_preserves_a_file_that_the_application_keeps_writing() {
     scenario("repair-busy", LIMIT, |lab| {
         let pair = pair_with_files(lab, &["busy"]);
-        rot(&backing(&pair.a, &pair.dir_a).join("busy"), 150_000);
+        corrupt_silently(&backing(&pair.a, &pair.dir_a).join("busy"), 150_000);
         let path = pair.mounted().join("busy");
         let file = File::options().write(true).open(&path).expect("open");
         let stop = AtomicBool::new(false);
@@ -290,9 +301,9 @@ fn repair_without_free_space_overwrites_nothing() {
     scenario("repair-enospc", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let (dir_a, disk) = (a.dir.join("data"), b.small_disk("disk", "ext4", 96));
-        let mut pair = Pair::on(lab, a, b, dir_a, disk.join("data"));
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
         start_with_files(&mut pair, &["file"], |receive| receive);
-        let rotten = rot(&backing(&pair.a, &pair.dir_a).join("file"), 0);
+        let rotten = corrupt_silently(&backing(&pair.a, &pair.dir_a).join("file"), 0);
 
         // Any other error of the file system has the same effect.
         let kept = pair.b.dir.join("backing/data/.understudy/kept");
@@ -339,14 +350,17 @@ fn repair_overwrites_nothing_if_the_secondary_crashes_while_preserving() {
             receive.env("UNDERSTUDY_TEST_FAIL", "preserve-object:1")
         });
         let on_a = backing(&pair.a, &pair.dir_a);
-        rot(&on_a.join("one"), 1);
-        rot(&on_a.join("two"), 2);
+        corrupt_silently(&on_a.join("one"), 1);
+        corrupt_silently(&on_a.join("two"), 2);
 
         let (code, result) = verify(&pair.a, &["--repair"]);
         assert_eq!(code, Some(1), "{result}");
         assert_eq!(result["reason_code"], "preserve_interrupted", "{result}");
-        pair.secondary.take().expect("it ran").wait_exit(PATIENCE);
-        pair.secondary_returns();
+        pair.secondary
+            .take()
+            .expect("the secondary was started")
+            .wait_exit(DEFAULT_TIMEOUT);
+        pair.restart_secondary();
         assert!(conflict_copies(&pair.b, &pair.dir_b).is_empty());
         for name in ["one", "two"] {
             assert_content(&pair.replica().join(name), &pattern(SIZE));
@@ -366,7 +380,7 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
     scenario("repair-by-hand", LIMIT, |lab| {
         let mut pair = pair_with_files(lab, &["file"]);
         let on_a = backing(&pair.a, &pair.dir_a);
-        let rotten = rot(&on_a.join("file"), 70_000);
+        let rotten = corrupt_silently(&on_a.join("file"), 70_000);
         let (code, text) = run(
             &pair.a,
             &["verify", "pair", "--repair", "--source", "secondary"],
@@ -378,7 +392,7 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
         let hint = result["hint"].as_str().expect("a hint");
         assert!(!hint.contains("--preserve"), "{hint}");
         assert_eq!(
-            (code, found(&result)),
+            (code, reported_differences(&result)),
             (Some(5), vec!["content /file".to_owned()])
         );
         assert_content(
@@ -389,12 +403,12 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
             &only_conflict_copy(&pair.b, &pair.dir_b).join("file"),
             &pattern(SIZE),
         );
-        pair.primary.take().expect("it runs").stop();
-        pair.secondary.take().expect("it runs").stop();
+        pair.primary.take().expect("the engine is running").stop();
+        pair.secondary.take().expect("the engine is running").stop();
 
         let address = pair.link.first_socket(PORT).to_string();
         let start = |host, verb, dir, option| {
-            let engine = Start::new(host, verb, dir)
+            let engine = EngineBuilder::new(host, verb, dir)
                 .args([option, address.as_str(), "--name", "pair"])
                 .args([Path::new("--key"), &pair.key])
                 .spawn();
@@ -414,7 +428,7 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
 fn preserve_recommends_the_next_step() {
     scenario("repair-next-step", LIMIT, |lab| {
         let pair = pair_with_files(lab, &["file"]);
-        rot(&backing(&pair.b, &pair.dir_b).join("file"), 9);
+        corrupt_silently(&backing(&pair.b, &pair.dir_b).join("file"), 9);
         let (code, text) = run(&pair.a, &["verify", "pair", "--preserve"]);
         assert_eq!(code, Some(5), "{text}");
         assert!(

@@ -1,5 +1,6 @@
-//! Both engines are stopped and started in every order, with changes in between; after each round
-//! they are in sync and equal, and files have the inode numbers that they had, unless the primary was killed.
+//! Stops and starts both engines in every order, with changes in between. After each round, the
+//! pair must be in sync and equal, and files must keep their inode numbers unless the primary was
+//! killed.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,25 +14,26 @@ const LIMIT: Duration = Duration::from_secs(240);
 
 fn stop(pair: &mut Pair, primary_first: bool, kill: bool) {
     let (mut primary, mut secondary) = (
-        pair.primary.take().expect("runs"),
-        pair.secondary.take().expect("runs"),
+        pair.primary.take().expect("the engine is running"),
+        pair.secondary.take().expect("the engine is running"),
     );
-    let end = |engine: &mut tests::engine::Engine| if kill { engine.kill() } else { engine.stop() };
+    let terminate =
+        |engine: &mut tests::engine::Engine| if kill { engine.kill() } else { engine.stop() };
     if primary_first {
-        end(&mut primary);
-        end(&mut secondary);
+        terminate(&mut primary);
+        terminate(&mut secondary);
     } else {
         let mark = primary.mark();
-        end(&mut secondary);
-        primary.wait_since(mark, "ALONE", tests::engine::PATIENCE, |said| {
-            said.is_state("ALONE")
+        terminate(&mut secondary);
+        primary.wait_since(mark, "ALONE", tests::engine::DEFAULT_TIMEOUT, |event| {
+            event.is_state("ALONE")
         });
         fs::write(
             pair.mounted().join("alone"),
             format!("{primary_first} {kill}"),
         )
-        .expect("write alone");
-        end(&mut primary);
+        .expect("write while degraded");
+        terminate(&mut primary);
     }
 }
 
@@ -39,8 +41,8 @@ fn start(pair: &mut Pair, primary_first: bool) {
     if primary_first {
         pair.primary = Some(pair.mount().spawn());
         pair.primary()
-            .wait_since(0, "WAIT", tests::engine::PATIENCE, |said| {
-                said.is_state("WAIT")
+            .wait_since(0, "WAIT", tests::engine::DEFAULT_TIMEOUT, |event| {
+                event.is_state("WAIT")
             });
         pair.secondary = Some(pair.receive().spawn());
     } else {
@@ -53,7 +55,7 @@ fn start(pair: &mut Pair, primary_first: bool) {
     pair.wait_in_sync();
 }
 
-/// Of everything in the mounted directory, as applications see them.
+/// Returns the inode numbers that applications see for all entries of the mounted directory.
 fn inode_numbers(pair: &Pair) -> BTreeMap<OsString, u64> {
     let entries = fs::read_dir(pair.mounted())
         .expect("list")
@@ -64,7 +66,7 @@ fn inode_numbers(pair: &Pair) -> BTreeMap<OsString, u64> {
 }
 
 #[test]
-fn restart_orders() {
+fn pair_recovers_in_every_restart_order() {
     scenario("restart-orders", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
         for round in 0..8 {
@@ -82,12 +84,12 @@ fn restart_orders() {
             eprintln!("round {round}: in sync");
             if !kill {
                 let after = inode_numbers(&pair);
-                let kept = numbers
+                let unchanged = numbers
                     .iter()
                     .all(|(name, number)| after.get(name) == Some(number));
-                assert!(kept, "inode numbers changed:\n{numbers:?}\n{after:?}");
+                assert!(unchanged, "inode numbers changed:\n{numbers:?}\n{after:?}");
             }
-            pair.must_be_equal();
+            pair.assert_equal();
         }
         pair.finish();
     });

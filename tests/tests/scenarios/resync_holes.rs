@@ -1,4 +1,4 @@
-//! Zeros that are data on both nodes become a hole while the secondary is away.
+//! A range of allocated zeros on both nodes is replaced by a hole while the secondary is down.
 
 use crate::LIMIT;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 use tests::lab::scenario;
 use tests::pair::Pair;
 
-/// Zeros that take no space are not the zeros that do: their digests differ, and a hole of 64 KiB and more stays one.
-/// Once the file is new to the secondary's tracking, once only marked extents of it are compared.
+/// A hole and allocated zeros have different digests, so a hole of 64 KiB or more is replicated as
+/// a hole. The file is resynchronised both as a new object and through its dirty extents only.
 #[test]
-fn a_hole_takes_the_place_of_zeros() {
+fn resync_replaces_zeros_with_hole() {
     scenario("resync-holes", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
         let file = OpenOptions::new()
@@ -19,8 +19,8 @@ fn a_hole_takes_the_place_of_zeros() {
             .open(pair.mounted().join("file"))
             .expect("create");
         file.write_all_at(&vec![0; 12 << 20], 0).expect("write");
-        pair.must_be_equal();
-        // The second hole begins and ends within blocks, and crosses the border of an extent.
+        pair.assert_equal();
+        // The second hole begins and ends inside blocks, and crosses an extent boundary.
         for (offset, length) in [
             (128 << 10, 256 << 10),
             ((4 << 20) - 100_000, 1 << 20),
@@ -34,8 +34,8 @@ fn a_hole_takes_the_place_of_zeros() {
                 length,
             )
             .expect("punch");
-            pair.secondary_returns();
-            pair.must_be_equal();
+            pair.restart_secondary();
+            pair.assert_equal();
         }
         drop(file);
         pair.finish();

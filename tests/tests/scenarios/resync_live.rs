@@ -1,18 +1,18 @@
-//! The first copy runs while many threads change the tree in every way, onto a directory that holds an older
-//! tree with other things under the same names. When it is over, both are equal.
+//! The first copy runs while many threads change the tree in every way. The target directory holds
+//! an older tree with different objects under the same names. Both trees must end up equal.
 
 use std::time::Duration;
-use tests::engine::Said;
+use tests::engine::OutputEvent;
 use tests::lab::scenario;
 use tests::pair::Pair;
 use tests::rng::{Rng, seed};
-use tests::storm::{Shape, Storm, grow, grow_other};
+use tests::storm::{Shape, Storm, generate_divergent_tree, generate_tree};
 use tests::tree::Ignore;
 
 const LIMIT: Duration = Duration::from_secs(400);
-/// How long a resync beneath a storm may take in a debug build.
-const RESYNC: Duration = Duration::from_secs(150);
-/// Small resyncs.
+/// The timeout for a resync under heavy load in a debug build.
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(150);
+/// The number of small resyncs.
 const ROUNDS: u64 = 6;
 const THREADS: usize = 4;
 const SHAPE: Shape = Shape {
@@ -22,7 +22,7 @@ const SHAPE: Shape = Shape {
     big: 1 << 30,
     allocate: false,
 };
-const SMALL: Shape = Shape {
+const SMALL_SHAPE: Shape = Shape {
     outer: 8,
     inner: 5,
     files: 30,
@@ -30,9 +30,9 @@ const SMALL: Shape = Shape {
     allocate: false,
 };
 
-fn begin(pair: &mut Pair, shape: Shape, seed: u64, options: &[&str]) -> Storm {
-    grow(&pair.dir_a, shape, seed);
-    grow_other(&pair.dir_b, shape, seed);
+fn start_resync_under_load(pair: &mut Pair, shape: Shape, seed: u64, options: &[&str]) -> Storm {
+    generate_tree(&pair.dir_a, shape, seed);
+    generate_divergent_tree(&pair.dir_b, shape, seed);
     pair.secondary = Some(pair.receive().args(["--discard-local"]).spawn());
     pair.secondary().wait_ready();
     pair.primary = Some(pair.mount().args(options).spawn());
@@ -40,92 +40,102 @@ fn begin(pair: &mut Pair, shape: Shape, seed: u64, options: &[&str]) -> Storm {
     Storm::start(&pair.mounted(), shape, THREADS, seed)
 }
 
-fn end(pair: Pair, storm: Storm, shape: Shape) {
-    let lost = |said: &Said| matches!(said, Said::State { state, reason_code, .. } if state == "ALONE" && reason_code != "resync");
-    let said = pair.primary().wait_since(0, "PRIM", RESYNC, |said| {
-        said.is_state("PRIM") || lost(said)
-    });
+fn finish_and_check(pair: Pair, storm: Storm, shape: Shape) {
+    let is_disconnect = |reported: &OutputEvent| matches!(reported, OutputEvent::State { state, reason_code, .. } if state == "ALONE" && reason_code != "resync");
+    let reported = pair
+        .primary()
+        .wait_since(0, "PRIM", RESYNC_TIMEOUT, |reported| {
+            reported.is_state("PRIM") || is_disconnect(reported)
+        });
     assert!(
-        !lost(&said),
-        "the first session did not last: {said:?}; {}",
+        !is_disconnect(&reported),
+        "the first session was interrupted: {reported:?}; {}",
         pair.secondary().stderr()
     );
-    // Live operations on what the resync left go wrong soon if they go wrong.
-    storm.wait_done(storm.done() + 1000, RESYNC);
+    // Keep the load running, because errors left by the resync soon make live operations fail.
+    storm.wait_for_attempts(storm.attempts() + 1000, RESYNC_TIMEOUT);
     storm.stop();
-    let said = pair.primary().said_since(0);
-    let prim = said
+    let reported = pair.primary().events_since(0);
+    let prim = reported
         .iter()
-        .position(|said| said.is_state("PRIM"))
-        .expect("waited for");
+        .position(|reported| reported.is_state("PRIM"))
+        .expect("the PRIM event was awaited above");
     assert!(
-        !said[prim..].iter().any(|said| said.is_state("ALONE")),
-        "the mirror broke: {said:?}; {}",
+        !reported[prim..]
+            .iter()
+            .any(|reported| reported.is_state("ALONE")),
+        "the pair fell out of sync: {reported:?}; {}",
         pair.secondary().stderr()
     );
-    pair.finish_but(&Ignore {
+    pair.finish_ignoring(&Ignore {
         holes: shape.allocate,
         ..Ignore::default()
     });
 }
 
 #[test]
-fn a_resync_beneath_a_storm() {
+fn resync_converges_under_random_load() {
     scenario("resync-live", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        let storm = begin(&mut pair, SHAPE, seed("resync-live"), &[]);
-        end(pair, storm, SHAPE);
+        let storm = start_resync_under_load(&mut pair, SHAPE, seed("resync-live"), &[]);
+        finish_and_check(pair, storm, SHAPE);
     });
 }
 
 #[test]
-fn many_small_resyncs_beneath_a_storm() {
+fn small_resyncs_converge_under_random_load() {
     scenario("resync-small", LIMIT, |lab| {
         let mut rng = Rng::new(seed("resync-small"));
         for round in 0..ROUNDS {
             let (seed, options) = (
-                rng.number(),
+                rng.next_u64(),
                 &["--ack", ["memory", "fsync", "disk"][round as usize % 3]][..],
             );
             eprintln!("round {round}: seed {seed}");
             let mut pair = Pair::prepare(lab);
             let shape = Shape {
                 allocate: round % 2 == 1,
-                ..SMALL
+                ..SMALL_SHAPE
             };
-            let storm = begin(&mut pair, shape, seed, options);
-            end(pair, storm, shape);
+            let storm = start_resync_under_load(&mut pair, shape, seed, options);
+            finish_and_check(pair, storm, shape);
             lab.clear();
         }
     });
 }
 
 #[test]
-fn a_receiver_that_dies_in_the_middle() {
+fn resync_converges_despite_killed_secondary() {
     scenario("resync-killed", LIMIT, |lab| {
         let mut rng = Rng::new(seed("resync-killed"));
         let mut pair = Pair::prepare(lab);
-        let storm = begin(&mut pair, Shape { files: 40, ..SHAPE }, rng.number(), &[]);
+        let storm =
+            start_resync_under_load(&mut pair, Shape { files: 40, ..SHAPE }, rng.next_u64(), &[]);
         for _ in 0..4 {
-            // Not on an event: the end is to hit any moment of the resync.
+            // Use a random delay instead of an event, so that the kill can hit any moment of the
+            // resync.
             std::thread::sleep(Duration::from_millis(200 + rng.below(2500)));
             let mark = pair.primary().mark();
-            pair.secondary.take().expect("runs").kill();
+            pair.secondary.take().expect("the engine is running").kill();
             pair.secondary = Some(pair.receive().spawn());
             pair.secondary().wait_ready();
             pair.primary()
-                .wait_since(mark, "a new session", RESYNC, |said| said.is_state("ALONE"));
+                .wait_since(mark, "a new session", RESYNC_TIMEOUT, |reported| {
+                    reported.is_state("ALONE")
+                });
         }
         let mark = pair.primary().mark();
-        let said = pair.primary().said_since(0);
-        if !said[mark.saturating_sub(1)..]
+        let reported = pair.primary().events_since(0);
+        if !reported[mark.saturating_sub(1)..]
             .iter()
-            .any(|said| said.is_state("PRIM"))
+            .any(|reported| reported.is_state("PRIM"))
         {
             pair.primary()
-                .wait_since(mark, "PRIM", RESYNC, |said| said.is_state("PRIM"));
+                .wait_since(mark, "PRIM", RESYNC_TIMEOUT, |reported| {
+                    reported.is_state("PRIM")
+                });
         }
-        storm.wait_done(storm.done() + 1000, RESYNC);
+        storm.wait_for_attempts(storm.attempts() + 1000, RESYNC_TIMEOUT);
         storm.stop();
         pair.finish();
     });

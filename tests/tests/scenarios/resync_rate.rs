@@ -1,22 +1,22 @@
-//! A resync may be told how much it sends in a second; the application is not held up by that.
+//! A resync honours its rate limit, and the limit does not block the application.
 
 use crate::LIMIT;
 use std::fs;
 use std::time::{Duration, Instant};
-use tests::engine::Said;
+use tests::engine::OutputEvent;
 use tests::files::pattern;
 use tests::lab::scenario;
-use tests::ledger::Run;
+use tests::ledger::Workload;
 use tests::pair::Pair;
 use tests::rng::seed;
 
 const THREADS: usize = 2;
 const SIZE: usize = 6 << 20;
-/// At 2 MiB a second the copy cannot take less, however fast the machine is: the first half second is free.
-const AT_LEAST: Duration = Duration::from_secs(2);
+/// The minimum duration at 2 MiB/s on any machine, allowing for an initial burst of half a second.
+const MIN_DURATION: Duration = Duration::from_secs(2);
 
 #[test]
-fn a_resync_keeps_to_its_rate() {
+fn resync_honours_rate_limit() {
     scenario("resync-rate", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         fs::write(pair.dir_a.join("file"), pattern(SIZE)).expect("write");
@@ -24,19 +24,19 @@ fn a_resync_keeps_to_its_rate() {
         pair.secondary().wait_ready();
         pair.primary = Some(pair.mount().args(["--resync-max-rate", "2MiB/s"]).spawn());
         pair.primary()
-            .wait_since(0, "the resync", LIMIT, |said| said.is_state("ALONE"));
-        let began = Instant::now();
+            .wait_since(0, "the resync", LIMIT, |event| event.is_state("ALONE"));
+        let started_at = Instant::now();
         pair.primary().wait_ready();
-        let run = Run::start(&pair.mounted(), THREADS, seed("resync-rate"), true);
-        run.wait_acknowledged(50, LIMIT);
-        let waiting = |said: &Said| matches!(said, Said::State { state, .. } if state == "PRIM");
-        pair.primary().wait_since(0, "PRIM", LIMIT, waiting);
+        let workload = Workload::start(&pair.mounted(), THREADS, seed("resync-rate"), true);
+        workload.wait_acknowledged(50, LIMIT);
+        let is_in_sync = |event: &OutputEvent| matches!(event, OutputEvent::State { state, .. } if state == "PRIM");
+        pair.primary().wait_since(0, "PRIM", LIMIT, is_in_sync);
         assert!(
-            began.elapsed() >= AT_LEAST,
+            started_at.elapsed() >= MIN_DURATION,
             "{SIZE} bytes took only {:?}",
-            began.elapsed()
+            started_at.elapsed()
         );
-        run.stop();
+        workload.stop();
         pair.finish();
     });
 }

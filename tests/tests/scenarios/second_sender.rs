@@ -1,18 +1,19 @@
-//! A second primary wants to send to a secondary that has one: refused, and the first is not disturbed.
+//! A second primary connects to a secondary that already has one. It is refused, and the first
+//! primary is not disturbed.
 
 use crate::LIMIT;
 use std::fs;
-use tests::engine::Start;
+use tests::engine::EngineBuilder;
 use tests::lab::scenario;
 use tests::pair::{PORT, Pair};
 
 #[test]
-fn second_sender() {
+fn second_primary_is_refused() {
     scenario("second-sender", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        // One address for both senders: the secondary listens on all of its own.
+        // Listen on all addresses, so that both senders can reach the secondary.
         let listen = format!("0.0.0.0:{PORT}");
-        let receive = Start::new(&pair.b, "receive", &pair.dir_b)
+        let receive = EngineBuilder::new(&pair.b, "receive", &pair.dir_b)
             .args(["--listen", &listen, "--name", "pair"]);
         pair.secondary = Some(
             receive
@@ -31,21 +32,21 @@ fn second_sender() {
         fs::create_dir(&dir).expect("create");
         fs::write(dir.join("foreign"), "of another sender").expect("write");
         let to = link.second_socket(PORT).to_string();
-        let mount = Start::new(&c, "mount", &dir).args(["--to", &to, "--name", "pair"]);
+        let mount = EngineBuilder::new(&c, "mount", &dir).args(["--to", &to, "--name", "pair"]);
         let mut second = mount
             .args([std::path::Path::new("--key"), &pair.key])
             .spawn();
-        second.must_explain(&["sender", "another", "already", "primary", "unrelated"]);
+        second.assert_explains(&["sender", "another", "already", "primary", "unrelated"]);
 
         fs::write(pair.mounted().join("file"), "of the first sender").expect("write");
-        pair.must_be_equal();
+        pair.assert_equal();
         assert_eq!(
-            pair.primary().said_since(marks.0),
+            pair.primary().events_since(marks.0),
             [],
             "the first sender was disturbed"
         );
         assert_eq!(
-            pair.secondary().said_since(marks.1),
+            pair.secondary().events_since(marks.1),
             [],
             "the secondary was disturbed"
         );

@@ -1,19 +1,20 @@
-//! A session that ends while it begins is no reason to compare everything.
+//! A session that is interrupted during its setup must not cause a full comparison.
 
 use crate::LIMIT;
 use std::fs;
-use tests::engine::{PATIENCE, Said};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
 use tests::lab::scenario;
 use tests::pair::Pair;
 
-/// The primary noted the number of a session only when both connections were there: one that ended between them left the
-/// number on the secondary's disk alone, which is the mark of a disk that was put back.
+/// Regression test: the primary recorded a session's number only after both connections were
+/// established. If it died between them, only the secondary had the number, which looks like a disk
+/// restored from an image.
 #[test]
-fn a_primary_that_dies_between_its_two_connections_compares_what_changed() {
+fn crash_between_connections_does_not_force_full_resync() {
     scenario("session-cut", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
         fs::write(pair.mounted().join("file"), "content").expect("write");
-        pair.primary.take().expect("it runs").kill();
+        pair.primary.take().expect("the primary is running").kill();
         pair.primary = Some(
             pair.mount()
                 .env("UNDERSTUDY_TEST_FAIL", "session-noted:1")
@@ -21,15 +22,15 @@ fn a_primary_that_dies_between_its_two_connections_compares_what_changed() {
         );
         pair.primary
             .as_mut()
-            .expect("it was started")
-            .wait_exit(PATIENCE);
+            .expect("the primary was started")
+            .wait_exit(DEFAULT_TIMEOUT);
         pair.primary = Some(pair.mount().spawn());
         pair.primary().wait_ready();
         pair.primary().wait_since(
             0,
-            "a resync of what changed",
-            PATIENCE,
-            |said| matches!(said, Said::State { reason, .. } if reason.contains("what changed is compared")),
+            "a resync of the dirty regions",
+            DEFAULT_TIMEOUT,
+            |event| matches!(event, OutputEvent::State { reason, .. } if reason.contains("only the changed data is compared")),
         );
         pair.wait_in_sync();
         pair.finish();

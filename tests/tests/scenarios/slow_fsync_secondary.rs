@@ -1,15 +1,16 @@
-//! The secondary's disk takes 5 s for an fsync. That is slow, not silent: nobody is dropped.
+//! An fsync takes 5 s on the secondary. A slow disk is not a silent peer, so the secondary must
+//! stay connected.
 
 use crate::LIMIT;
 use std::fs::File;
 use std::io::Write;
 use std::time::{Duration, Instant};
-use tests::engine::Said;
+use tests::engine::OutputEvent;
 use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn slow_fsync_secondary() {
+fn slow_fsync_does_not_disconnect_secondary() {
     scenario("slow-fsync", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(
@@ -33,27 +34,27 @@ fn slow_fsync_secondary() {
             start.elapsed()
         });
         file.sync_all().expect("fsync");
-        let took = start.elapsed();
+        let fsync_time = start.elapsed();
         assert!(
-            took >= Duration::from_secs(5),
-            "fsync did not wait for the secondary's disk: {took:?}"
+            fsync_time >= Duration::from_secs(5),
+            "fsync did not wait for the secondary's disk: {fsync_time:?}"
         );
-        let beside = writer.join().expect("no panic");
+        let write_time = writer.join().expect("the writer does not panic");
         assert!(
-            beside < Duration::from_secs(3),
-            "a write beside the fsync waited {beside:?}"
+            write_time < Duration::from_secs(3),
+            "a write concurrent with the fsync waited {write_time:?}"
         );
         assert_eq!(
-            pair.primary().said_since(mark),
+            pair.primary().events_since(mark),
             [],
-            "the secondary was dropped for being slow"
+            "the secondary was disconnected for being slow"
         );
     });
 }
 
-/// An fsync there that never ends held the application's for ever.
+/// Regression test: an fsync that hung on the secondary blocked the application's fsync forever.
 #[test]
-fn a_disk_that_hangs() {
+fn hung_fsync_disconnects_secondary() {
     scenario("hanging-fsync", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(
@@ -69,8 +70,8 @@ fn a_disk_that_hangs() {
         let mut file = File::create(pair.mounted().join("file")).expect("create");
         file.write_all(b"to be synced").expect("write");
         file.sync_all().expect("fsync");
-        let alone = |said: &Said| matches!(said, Said::State { state, reason, .. } if state == "ALONE" && reason.contains("look at its disk"));
+        let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { state, reason, .. } if state == "ALONE" && reason.contains("check its disk"));
         pair.primary()
-            .wait_since(mark, "word of the disk", LIMIT, alone);
+            .wait_since(mark, "a report of the stalled disk", LIMIT, is_stall_report);
     });
 }

@@ -9,7 +9,7 @@ use std::process::Output;
 use std::sync::Arc;
 use std::time::Duration;
 use tests::disk::Disk;
-use tests::engine::{PATIENCE, Start, command};
+use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, command};
 use tests::files::copy_tree;
 use tests::lab::{Lab, scenario};
 use tests::pair::Pair;
@@ -33,7 +33,7 @@ impl Fault {
     const ALL: [Fault; 3] = [Fault::Crash, Fault::NoSpace, Fault::Io];
 
     /// Injects this fault at `point`, given as `NAME:COUNT`.
-    fn inject(self, start: Start, point: &str) -> Start {
+    fn inject(self, start: EngineBuilder, point: &str) -> EngineBuilder {
         let fault = match self {
             Fault::Crash => "crash",
             Fault::NoSpace => "enospc",
@@ -57,9 +57,9 @@ impl Rig {
     /// Starts a pair that is in sync.
     fn new(lab: &Arc<Lab>) -> Rig {
         let (a, b) = (lab.host("a"), lab.host("b"));
-        let dir_a = Disk::new(&a, "ext4", 256).at().join("data");
+        let dir_a = Disk::new(&a, "ext4", 256).mount_point().join("data");
         let disk = Disk::new(&b, "ext4", 256);
-        let pair = Pair::on(lab, a, b, dir_a, disk.at().join("data"));
+        let pair = Pair::on_hosts(lab, a, b, dir_a, disk.mount_point().join("data"));
         let mut rig = Rig {
             pair,
             disk,
@@ -76,18 +76,22 @@ impl Rig {
         rig
     }
 
-    fn receive(&self) -> Start {
+    fn receive(&self) -> EngineBuilder {
         let boot = format!("boot-{}", self.boot);
         self.pair.receive().env("UNDERSTUDY_TEST_BOOT_ID", &boot)
     }
 
-    fn start_secondary(&mut self, start: Start) {
+    fn start_secondary(&mut self, start: EngineBuilder) {
         self.pair.secondary = Some(start.spawn());
         self.pair.secondary().wait_ready();
     }
 
     fn stop_secondary(&mut self) {
-        self.pair.secondary.take().expect("it runs").stop();
+        self.pair
+            .secondary
+            .take()
+            .expect("the engine is running")
+            .stop();
     }
 
     fn start_primary(&mut self) {
@@ -96,7 +100,7 @@ impl Rig {
 
     /// Drops everything that the secondary has not flushed.
     fn cut_power(&mut self) {
-        let image = self.disk.image(&self.pair.b);
+        let image = self.disk.snapshot(&self.pair.b);
         if let Some(mut secondary) = self.pair.secondary.take() {
             secondary.kill();
         }
@@ -134,16 +138,24 @@ impl Rig {
         let _ = fs::remove_dir_all(&self.expected);
         copy_tree(&self.pair.replica(), &self.expected);
         self.modify();
-        self.pair.primary.take().expect("it runs").stop();
+        self.pair
+            .primary
+            .take()
+            .expect("the engine is running")
+            .stop();
     }
 
     /// Runs a resync until the secondary, started with `start`, dies. The primary then dies too.
-    fn resync_until_exit(&mut self, start: Start) {
+    fn resync_until_exit(&mut self, start: EngineBuilder) {
         self.start_secondary(start);
         self.start_primary();
-        let mut secondary = self.pair.secondary.take().expect("it runs");
-        assert!(!secondary.wait_exit(PATIENCE).success());
-        self.pair.primary.take().expect("it runs").kill();
+        let mut secondary = self.pair.secondary.take().expect("the engine is running");
+        assert!(!secondary.wait_exit(DEFAULT_TIMEOUT).success());
+        self.pair
+            .primary
+            .take()
+            .expect("the engine is running")
+            .kill();
     }
 
     fn interrupt_resync(&mut self) {
@@ -175,7 +187,7 @@ impl Rig {
     }
 
     #[track_caller]
-    fn must_restore(&self) {
+    fn assert_restores(&self) {
         assert_eq!(self.snapshot()["state"], "kept", "{}", self.snapshot());
         let output = self.restore();
         assert!(output.status.success(), "{output:?}");
@@ -185,7 +197,7 @@ impl Rig {
     }
 
     #[track_caller]
-    fn must_report_no_snapshot(&self) {
+    fn assert_reports_no_snapshot(&self) {
         assert_eq!(self.snapshot()["state"], "given_up", "{}", self.snapshot());
         let status = self.text(&["status", "pair"]);
         assert!(status.contains("no pre-resync snapshot"), "{status}");
@@ -196,7 +208,7 @@ impl Rig {
     fn injected(&self) -> usize {
         let log = self.pair.secondary().stderr();
         let is_fault = |line: &&str| {
-            line.contains("test fault:") || line.contains("a test lets something end here")
+            line.contains("test fault:") || line.contains("fault injection: fault point triggered")
         };
         log.lines()
             .filter(is_fault)
@@ -209,7 +221,7 @@ impl Rig {
         self.start_primary();
         self.pair.primary().wait_ready();
         self.pair.wait_in_sync();
-        self.pair.must_be_equal();
+        self.pair.assert_equal();
     }
 }
 
@@ -228,15 +240,16 @@ fn after_a_clean_reboot_the_snapshot_has_unflushed_writes() {
         fs::write(rig.pair.mounted().join("unflushed"), "applied").expect("write");
         let arrived = rig.pair.replica().join("unflushed");
         let has_arrived = || (fs::read(&arrived).ok()? == b"applied").then_some(());
-        tests::engine::wait_for(PATIENCE, has_arrived).expect("the write is replicated");
-        // The engine must flush by itself: the label promises it, whatever the host does next.
+        tests::engine::wait_for(DEFAULT_TIMEOUT, has_arrived).expect("the write is replicated");
+        // The engine itself must flush, because the snapshot's label guarantees that regardless of
+        // what the host does next.
         rig.stop_secondary();
         rig.cut_power();
         rig.diverge();
         rig.interrupt_resync();
         rig.start_secondary(rig.receive());
         assert_eq!(rig.snapshot()["crash_consistent"], false);
-        rig.must_restore();
+        rig.assert_restores();
         assert!(has_arrived().is_some());
         rig.heal();
         rig.pair.finish();
@@ -268,7 +281,7 @@ fn after_a_power_cut_the_snapshot_is_crash_consistent() {
                 let text = rig.text(&[verb, "pair"]);
                 assert!(text.contains("crash-consistent"), "{text}");
             }
-            rig.must_restore();
+            rig.assert_restores();
             let flushed = fs::read_to_string(rig.pair.replica().join("flushed"));
             assert_eq!(flushed.expect("read"), "durable");
             let status = rig.text(&["status", "pair"]);
@@ -291,7 +304,7 @@ fn a_disabled_snapshot_is_reported() {
         let receive = |rig: &Rig| rig.receive().args(["--keep-budget", "0"]);
         rig.resync_until_exit(receive(&rig).env(FAIL, BEFORE_COMPLETION));
         rig.start_secondary(receive(&rig));
-        rig.must_report_no_snapshot();
+        rig.assert_reports_no_snapshot();
     });
 }
 
@@ -337,8 +350,8 @@ fn fault_while_saving(name: &'static str, fault: Fault) {
                     assert_eq!(rig.differences(), [""; 0]);
                     rig.pair.secondary().wait_state("WAIT", "outdated");
                 }
-                Restorable => rig.must_restore(),
-                Reported => rig.must_report_no_snapshot(),
+                Restorable => rig.assert_restores(),
+                Reported => rig.assert_reports_no_snapshot(),
             }
             rig.heal();
         }
@@ -347,17 +360,17 @@ fn fault_while_saving(name: &'static str, fault: Fault) {
 }
 
 #[test]
-fn a_crash_while_saving() {
+fn crash_while_saving_is_handled_at_every_step() {
     fault_while_saving("snapshot-save-crash", Fault::Crash);
 }
 
 #[test]
-fn no_space_while_saving() {
+fn enospc_while_saving_is_handled_at_every_step() {
     fault_while_saving("snapshot-save-enospc", Fault::NoSpace);
 }
 
 #[test]
-fn an_io_error_while_saving() {
+fn eio_while_saving_is_handled_at_every_step() {
     fault_while_saving("snapshot-save-eio", Fault::Io);
 }
 
@@ -399,7 +412,7 @@ fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
         }
         rig.start_secondary(rig.receive());
         assert_eq!(rig.snapshot()["crash_consistent"], false);
-        rig.must_restore();
+        rig.assert_restores();
         rig.heal();
         rig.pair.finish();
     });
@@ -434,6 +447,6 @@ fn a_stale_snapshot_is_never_restored() {
         rig.diverge();
         rig.interrupt_resync();
         rig.start_secondary(rig.receive());
-        rig.must_restore();
+        rig.assert_restores();
     });
 }

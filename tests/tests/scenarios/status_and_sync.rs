@@ -1,4 +1,4 @@
-//! `status` and `sync` reach a running engine by its name, in words and in JSON.
+//! `status` and `sync` find a running engine by its name, and work with both text and JSON output.
 
 use crate::LIMIT;
 use serde_json::Value;
@@ -8,7 +8,7 @@ use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn status_and_sync() {
+fn status_and_sync_reach_engine_by_name() {
     scenario("status", LIMIT, |lab| {
         let mut pair = Pair::in_sync(lab);
         fs::write(pair.mounted().join("file"), "content").expect("write");
@@ -33,17 +33,22 @@ fn status_and_sync() {
             assert_eq!(module["state"], state, "{status}");
             assert_eq!(module["data"], "uptodate", "{status}");
             assert_eq!(module["reason_code"], "in_sync", "{status}");
-            let words = command(host).args(["status"]).output().expect("run");
-            assert!(String::from_utf8_lossy(&words.stdout).contains(state));
+            let text_output = command(host).args(["status"]).output().expect("run");
+            assert!(String::from_utf8_lossy(&text_output.stdout).contains(state));
         }
-        // How many nodes have everything on their disks: not the secondary when it is not there.
+        // `sync` reports the number of nodes that were flushed, which excludes a disconnected
+        // secondary.
         for nodes in [2, 1] {
             let output = command(&pair.a)
                 .args(["sync", "pair", "--json"])
                 .output()
                 .expect("run");
-            let said: Value = serde_json::from_slice(&output.stdout).expect("sync --json is JSON");
-            assert!(said["synced"] == true && said["nodes"] == nodes, "{said}");
+            let response: Value =
+                serde_json::from_slice(&output.stdout).expect("sync --json is JSON");
+            assert!(
+                response["synced"] == true && response["nodes"] == nodes,
+                "{response}"
+            );
             if nodes == 2 {
                 pair.lose_secondary();
             }
@@ -54,7 +59,7 @@ fn status_and_sync() {
             .expect("run");
         assert!(output.status.success());
         assert!(String::from_utf8_lossy(&output.stderr).contains("only this node was flushed"));
-        pair.secondary_returns();
+        pair.restart_secondary();
         let unknown = command(&pair.a)
             .args(["sync", "nobody"])
             .output()
@@ -63,7 +68,7 @@ fn status_and_sync() {
         assert_eq!(
             String::from_utf8_lossy(&unknown.stderr).lines().count(),
             1,
-            "one line, not more"
+            "the error must be a single line"
         );
         pair.finish();
     });

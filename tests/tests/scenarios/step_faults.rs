@@ -14,7 +14,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 use testbed::SlowSuite;
-use tests::engine::{Engine, PATIENCE, Said, Start, command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, command, wait_for};
 use tests::hosts::kill;
 use tests::lab::scenario;
 use tests::pair::{PORT, Pair};
@@ -53,8 +53,8 @@ impl<'a> Supervised<'a> {
             start.env(VARIABLE, &faults[host]).spawn()
         };
         let mut secondary = spawn(1);
-        wait_for(PATIENCE, || {
-            (secondary.said_since(0).contains(&Said::Ready) || !secondary.is_running())
+        wait_for(DEFAULT_TIMEOUT, || {
+            (secondary.events_since(0).contains(&OutputEvent::Ready) || !secondary.is_running())
                 .then_some(())
         });
         Supervised {
@@ -64,7 +64,7 @@ impl<'a> Supervised<'a> {
         }
     }
 
-    fn command(pair: &Pair, host: usize) -> Start {
+    fn command(pair: &Pair, host: usize) -> EngineBuilder {
         if host == 0 {
             pair.mount()
         } else {
@@ -77,7 +77,7 @@ impl<'a> Supervised<'a> {
         let done = wait_for(RECOVERY_TIMEOUT, || {
             for (host, engine) in self.engines.iter_mut().enumerate() {
                 if !engine.is_running() {
-                    engine.wait_exit(PATIENCE);
+                    engine.wait_exit(DEFAULT_TIMEOUT);
                     *engine = Self::command(self.pair, host)
                         .args(self.options[host])
                         .spawn();
@@ -98,24 +98,27 @@ impl<'a> Supervised<'a> {
             if engine.is_running() {
                 kill(engine.pid(), Signal::TERM);
             }
-            engine.wait_exit(PATIENCE);
+            engine.wait_exit(DEFAULT_TIMEOUT);
             engine.stderr()
         })
     }
 }
 
 fn is_up_to_date(engine: &Engine, expected: &str) -> bool {
-    let output = engine.said_since(0);
+    let output = engine.events_since(0);
     let last = output
         .iter()
-        .rfind(|line| matches!(line, Said::State { .. }));
-    output.contains(&Said::Ready)
-        && matches!(last, Some(Said::State { state, data, .. }) if state == expected && data == "uptodate")
+        .rfind(|line| matches!(line, OutputEvent::State { .. }));
+    output.contains(&OutputEvent::Ready)
+        && matches!(last, Some(OutputEvent::State { state, data, .. }) if state == expected && data == "uptodate")
 }
 
 fn stop(pair: &mut Pair) {
-    pair.primary.take().expect("the primary runs").stop();
-    pair.secondary.take().expect("the secondary runs").stop();
+    pair.primary.take().expect("the primary is running").stop();
+    pair.secondary
+        .take()
+        .expect("the secondary is running")
+        .stop();
 }
 
 /// Leaves a stopped pair that has `BASE` on both nodes.
@@ -149,7 +152,7 @@ fn resync(pair: &mut Pair, faults: &PerHost) -> PerHost {
     primary.wait_ready();
     modify(&pair.mounted());
     primary.stop();
-    let latest = Versions::of(&pair.dir_a);
+    let latest = Versions::read(&pair.dir_a);
     let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
     assert_converged(pair, &[], &latest);
     output
@@ -160,7 +163,7 @@ fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
     wait_for_clock(&pair.a.dir);
     modify(&pair.dir_a);
-    let (edited, earlier) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
+    let (edited, earlier) = (Versions::read(&pair.dir_a), Versions::read(&pair.dir_b));
     let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
     assert_converged(pair, &[], &edited);
     // The file in the renamed directory is unmodified, and `edited` has it under its new path.
@@ -173,7 +176,7 @@ fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
     output
 }
 
-/// Both nodes continued alone, and the secondary's history is discarded.
+/// Both nodes continued degraded, and the secondary's history is discarded.
 fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
     let mut winner = pair.mount().args(["--alone"]).spawn();
@@ -181,14 +184,14 @@ fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
     modify(&pair.mounted());
     winner.stop();
     let unreachable = pair.link.first_socket(PORT).to_string();
-    let mut loser = Start::new(&pair.b, "mount", &pair.dir_b)
+    let mut loser = EngineBuilder::new(&pair.b, "mount", &pair.dir_b)
         .args(["--alone", "--to", &unreachable, "--name", "pair", "--key"])
         .args([&pair.key])
         .spawn();
     loser.wait_ready();
     write_files(&pair.b.view(&pair.dir_b), "lost", &["changed", "only/file"]);
     loser.stop();
-    let (latest, discarded) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
+    let (latest, discarded) = (Versions::read(&pair.dir_a), Versions::read(&pair.dir_b));
     let options = [&[][..], &["--discard-local"]];
     let output = Supervised::start(pair, options, faults).synchronise_and_stop();
     assert_converged(pair, &[], &latest);
@@ -205,7 +208,7 @@ fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
         "local",
         &["same", "top.log", "only/file", "only/x.log"],
     );
-    let (primary, local) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
+    let (primary, local) = (Versions::read(&pair.dir_a), Versions::read(&pair.dir_b));
     let options = [&exclude[..], &["--discard-local"]];
     let output = Supervised::start(pair, options, faults).synchronise_and_stop();
     assert_converged(pair, &exclude, &primary);
@@ -217,14 +220,14 @@ fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
 /// The secondary's disk is replaced by one with unrelated data. The old disk then returns.
 fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
-    let primary = Versions::of(&pair.dir_a);
+    let primary = Versions::read(&pair.dir_a);
     let new_disk = pair.dir_b.with_extension("new");
     let old_disk = std::mem::replace(&mut pair.dir_b, new_disk);
     write_files(&pair.dir_b, "local", &["same", "only/file"]);
-    let local = Versions::of(&pair.dir_b);
+    let local = Versions::read(&pair.dir_b);
 
-    // The request that `node replace` makes the daemon send. It precedes the first session with the
-    // new disk, so it needs a run of its own, with a separate count of steps.
+    // This is the request that the daemon sends for `node replace`. It precedes the first session
+    // with the new disk, so it needs a separate run with its own step count.
     let change = serde_json::from_value(json!("replace_peer")).expect("a change");
     let mut engine = pair
         .mount()
@@ -233,11 +236,14 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
         .spawn();
     let recorded = wait_for(RECOVERY_TIMEOUT, || {
         if !engine.is_running() {
-            engine.wait_exit(PATIENCE);
+            engine.wait_exit(DEFAULT_TIMEOUT);
             engine = pair.mount().args(["--alone"]).spawn();
         }
-        engine.said_since(0).contains(&Said::Ready).then_some(())?;
-        cluster::engine::record(&pair.a.dir.join("run"), "pair", &change).ok()
+        engine
+            .events_since(0)
+            .contains(&OutputEvent::Ready)
+            .then_some(())?;
+        cluster::engine::record_change(&pair.a.dir.join("run"), "pair", &change).ok()
     });
     assert!(recorded.is_some(), "the replacement was never recorded");
     engine.kill();
@@ -252,7 +258,7 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
     pair.dir_b = old_disk;
     let returned = pair.receive().args(["--discard-local"]).spawn();
     returned.wait_ready();
-    pair.mount().spawn().must_refuse(&["replaced"]);
+    pair.mount().spawn().assert_refuses(&["replaced"]);
     primary.assert_in(&pair.dir_b);
     [replacing, joining]
 }
@@ -261,7 +267,7 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
 fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
     write_files(&pair.dir_a, "base", BASE);
     write_files(&pair.dir_b, "local", &["one", "dir/two"]);
-    let (primary, local) = (Versions::of(&pair.dir_a), Versions::of(&pair.dir_b));
+    let (primary, local) = (Versions::read(&pair.dir_a), Versions::read(&pair.dir_b));
     let options = [&[][..], &["--discard-local"]];
     Supervised::start(pair, options, &PerHost::default()).synchronise_and_stop();
     let run = |fault: &str| {
@@ -273,18 +279,18 @@ fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
     };
     let output = String::from_utf8_lossy(&run(&faults[1]).stderr).into_owned();
     primary.assert_in(&pair.dir_b);
-    let hidden = pair.dir_b.join(".understudy");
+    let meta_dir = pair.dir_b.join(".understudy");
     // Until the identity is revoked nothing is removed, and a listed copy is always complete.
-    if hidden.join("identity").exists() || !conflict_copies(&pair.dir_b).is_empty() {
+    if meta_dir.join("identity").exists() || !conflict_copies(&pair.dir_b).is_empty() {
         local.assert_preserved(&pair.dir_b);
     }
     assert!(run("").status.success(), "the repeated release fails");
-    let mut leftovers = fs::read_dir(&hidden).into_iter().flatten().flatten();
+    let mut leftovers = fs::read_dir(&meta_dir).into_iter().flatten().flatten();
     assert!(leftovers.all(|entry| entry.file_name() == "released"));
 
     // Files that are written to the plain directory survive if it becomes a replica again.
     write_files(&pair.dir_b, "plain", &["changed", "later"]);
-    let plain = Versions::of(&pair.dir_b);
+    let plain = Versions::read(&pair.dir_b);
     Supervised::start(pair, options, &PerHost::default()).synchronise_and_stop();
     plain.assert_preserved(&pair.dir_b);
     assert_converged(pair, &[], &primary);

@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use tests::engine::{PATIENCE, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, wait_for};
 use tests::files::pattern;
 use tests::lab::{Lab, scenario};
 use tests::machines::scenario_in_guest;
@@ -50,7 +50,7 @@ fn assert_replica_has(pair: &Pair, name: &str, content: &[u8]) {
 }
 
 fn assert_never_degraded(pair: &Pair, mark: usize) {
-    let events = pair.primary().said_since(mark);
+    let events = pair.primary().events_since(mark);
     assert!(
         !events.iter().any(|event| event.is_state("ALONE")),
         "{events:?}"
@@ -61,7 +61,7 @@ fn assert_never_degraded(pair: &Pair, mark: usize) {
 fn pair_on_own_disks(lab: &Arc<Lab>) -> Pair {
     let (a, b) = (lab.host("a"), lab.host("b"));
     let [dir_a, dir_b] = [&a, &b].map(|host| host.small_disk("disk", "ext4", 128).join("data"));
-    Pair::on(lab, a, b, dir_a, dir_b)
+    Pair::on_hosts(lab, a, b, dir_a, dir_b)
 }
 
 /// Returns the bytes in use on the file system that contains `dir`.
@@ -151,7 +151,8 @@ fn refused_links_change_nothing() {
         assert_replica_has(&pair, "existing", b"old");
         link(&file, &root.join("new")).expect("link");
         assert_replica_has(&pair, "new", b"new");
-        // Only the first link may name a file that has none.
+        // Only an `O_TMPFILE` file that was never linked can be given a name; an unlinked one
+        // cannot.
         fs::remove_file(root.join("new")).expect("unlink");
         assert_eq!(link(&file, &root.join("new")), Err(Errno::NOENT));
         drop((exclusive, file));
@@ -196,7 +197,7 @@ done"#;
 }
 
 #[test]
-fn the_name_of_the_link_decides_about_exclusion() {
+fn exclusion_depends_on_link_name() {
     scenario("tmpfile-excluded", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.start_with(&["--exclude", "/cache", "--exclude", "/*.tmp"]);
@@ -235,13 +236,13 @@ fn a_file_is_linked_in_a_later_state_or_session() {
         let [fourth, fifth, sixth] = create("alone");
         publish(first, "alone");
         publish(fourth, "alone");
-        pair.secondary_returns();
+        pair.restart_secondary();
         publish(second, "returned");
         publish(fifth, "returned");
         assert_replica_has(&pair, "synced-returned", b"synced");
         assert_replica_has(&pair, "alone-returned", b"alone");
         pair.lose_secondary();
-        pair.secondary_returns();
+        pair.restart_secondary();
         publish(third, "restarted");
         publish(sixth, "restarted");
         pair.finish();
@@ -269,7 +270,7 @@ fn files_are_linked_while_the_secondary_fails_and_resynchronises() {
             });
             for _ in 0..3 {
                 pair.lose_secondary();
-                pair.secondary_returns();
+                pair.restart_secondary();
             }
             stop.store(true, SeqCst);
         });
@@ -310,7 +311,10 @@ fn a_primary_that_dies_before_the_link_leaves_nothing_behind() {
         let before = (used(&root), used(&replica));
         let files = [(); 2].map(|()| tmpfile(&root, &pattern(32 * MIB)));
         link(&files[0], &root.join("never")).expect_err("the engine dies while it sends the file");
-        pair.primary.take().expect("started").wait_exit(PATIENCE);
+        pair.primary
+            .take()
+            .expect("started")
+            .wait_exit(DEFAULT_TIMEOUT);
         drop(files);
         pair.secondary().wait_state("WAIT", "uptodate");
         wait_until_freed(&replica, before.1);
@@ -328,7 +332,7 @@ fn a_secondary_that_is_lost_during_the_link_gets_the_file_later() {
     scenario("tmpfile-interrupted", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         let (root, mark) = (pair.mounted(), pair.primary().mark());
-        // More than the sockets buffer, so the link cannot finish sending.
+        // The file is larger than the socket buffers, so the link cannot finish sending.
         let content = pattern(MIB).repeat(32);
         let file = tmpfile(&root, &content);
         pair.secondary().freeze();
@@ -343,7 +347,7 @@ fn a_secondary_that_is_lost_during_the_link_gets_the_file_later() {
 }
 
 #[test]
-fn more_files_are_unnamed_than_the_engine_has_descriptors() {
+fn unnamed_files_may_exceed_descriptor_limit() {
     scenario("tmpfile-many", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.wrapper = ["prlimit", "--nofile=300"].map(String::from).to_vec();
@@ -390,7 +394,7 @@ fn a_refused_link_of_an_immutable_file_keeps_the_pair_in_sync() {
             assert_eq!(link(&file, &root.join("name")), Err(Errno::PERM));
             rustix::fs::ioctl_setflags(&file, flags).expect("clear the flag");
         }
-        pair.must_be_equal();
+        pair.assert_equal();
         assert_never_degraded(&pair, mark);
         pair.finish();
     });
@@ -401,7 +405,7 @@ fn a_link_into_a_project_directory_keeps_the_pair_in_sync() {
     scenario("tmpfile-project", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let [dir_a, dir_b] = [&a, &b].map(|host| host.small_disk("disk", "xfs", 320).join("data"));
-        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         let (project, mark) = (pair.mounted().join("project"), pair.primary().mark());
         fs::create_dir(&project).expect("mkdir");

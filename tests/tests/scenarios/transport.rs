@@ -10,10 +10,10 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, Stdio};
-use tests::engine::{Engine, Start, command};
+use tests::engine::{Engine, EngineBuilder, command};
 use tests::hosts::Host;
 use tests::lab::scenario;
-use tests::ledger::{Run, check_final, read_all};
+use tests::ledger::{Workload, check_final, read_all};
 use tests::pair::Pair;
 use tests::rng::seed;
 
@@ -33,7 +33,7 @@ enum Node {
 }
 
 impl Node {
-    fn spawn(self, start: Start) -> Engine {
+    fn spawn(self, start: EngineBuilder) -> Engine {
         let (start, syscall, action) = match self {
             Node::Default => return start.spawn(),
             Node::Plain => (
@@ -187,8 +187,8 @@ fn replicate_between(name: &'static str, primary: Node, secondary: Node) {
         secondary.assert_syscalls(&on_secondary);
 
         // Concurrent writers, large writes, a lost connection and a resync.
-        let run = Run::start(&pair.mounted(), THREADS, seed(name), true);
-        run.wait_acknowledged(200, WORK);
+        let workload = Workload::start(&pair.mounted(), THREADS, seed(name), true);
+        workload.wait_acknowledged(200, WORK);
         file.write_all_at(&vec![1; 8 << 20], 0)
             .expect("write while in sync");
         pair.lose_secondary();
@@ -198,8 +198,8 @@ fn replicate_between(name: &'static str, primary: Node, secondary: Node) {
         pair.secondary = Some(secondary.spawn(pair.receive()));
         pair.secondary().wait_ready();
         pair.wait_in_sync();
-        run.wait_acknowledged(run.acknowledged() + 200, WORK);
-        check_final(&run.stop(), &read_all(&pair.replica(), THREADS)).must_be_clean();
+        workload.wait_acknowledged(workload.acknowledged() + 200, WORK);
+        check_final(&workload.stop(), &read_all(&pair.replica(), THREADS)).assert_clean();
 
         primary.assert_reported(&pair.a, pair.primary());
         secondary.assert_reported(&pair.b, pair.secondary());

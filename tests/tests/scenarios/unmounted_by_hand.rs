@@ -1,50 +1,59 @@
-//! Somebody unmounts a replicated directory while it is in use, or mounts something over it. Nobody noticed: what was opened by its path
-//! from then on lay in the bare directory, acknowledged and on no other node, while the state said that both were in sync.
+//! A replicated directory is unmounted while in use, or another file system is mounted over it.
+//!
+//! Regression tests: this went undetected. Files opened by path from then on were in the backing
+//! directory, acknowledged but not replicated, while the status showed that the pair was in sync.
 
 use crate::LIMIT;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
-use tests::engine::{Engine, PATIENCE, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, Engine, wait_for};
 use tests::hosts::Host;
 use tests::lab::scenario;
 use tests::pair::Pair;
 
-/// So often.
-const TIMES: usize = 20;
+/// The number of times that the directory is unmounted.
+const UNMOUNTS: usize = 20;
 
 fn unmount(host: &Host, dir: &Path) {
     host.run([Path::new("umount"), Path::new("-l"), dir]);
 }
 
-/// Faster than it can be put back.
+/// Unmounts all layers, faster than the engine can restore them.
 fn unmount_all(host: &Host, dir: &Path) {
-    let often = "for time in 1 2 3 4 5 6; do umount -l \"$1\" 2> /dev/null; done; true";
-    host.run(["sh", "-c", often, "-", dir.to_str().expect("a plain path")]);
+    let script = "for time in 1 2 3 4 5 6; do umount -l \"$1\" 2> /dev/null; done; true";
+    host.run([
+        "sh",
+        "-c",
+        script,
+        "-",
+        dir.to_str().expect("the path is valid UTF-8"),
+    ]);
 }
 
-/// Until the engine has said `words` so often.
-fn told(engine: &Engine, words: &str, times: usize) {
-    let told = wait_for(PATIENCE, || {
-        (engine.stderr().matches(words).count() >= times).then_some(())
+/// Waits until the engine has logged `message` this many times.
+fn wait_for_log(engine: &Engine, message: &str, times: usize) {
+    let found = wait_for(DEFAULT_TIMEOUT, || {
+        (engine.stderr().matches(message).count() >= times).then_some(())
     });
     assert!(
-        told.is_some(),
-        "not {times} times `{words}`: {}",
+        found.is_some(),
+        "`{message}` was not logged {times} times: {}",
         engine.stderr()
     );
 }
 
-/// Writes one file after the other by its path until `over`; gives how many were written and how many refused.
-fn write_by_path(dir: &Path, over: &AtomicBool, written: &AtomicU32) -> u32 {
+/// Writes one file after another by path until `stop` is set. Counts the successes in `written`,
+/// and returns the number of refused writes.
+fn write_by_path(dir: &Path, stop: &AtomicBool, written: &AtomicU32) -> u32 {
     let mut refused = 0;
-    while !over.load(SeqCst) {
+    while !stop.load(SeqCst) {
         let number = written.load(SeqCst);
         match fs::write(dir.join(format!("by-path-{number}")), number.to_string()) {
             Ok(()) => drop(written.fetch_add(1, SeqCst)),
-            Err(why) => {
-                assert_eq!(why.kind(), ErrorKind::ReadOnlyFilesystem, "{why}");
+            Err(err) => {
+                assert_eq!(err.kind(), ErrorKind::ReadOnlyFilesystem, "{err}");
                 refused += 1;
             }
         }
@@ -53,39 +62,41 @@ fn write_by_path(dir: &Path, over: &AtomicBool, written: &AtomicU32) -> u32 {
 }
 
 #[test]
-fn the_primary_is_unmounted_beneath_a_writer() {
+fn unmounted_primary_is_remounted_without_losing_writes() {
     scenario("unmounted-a", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
-        let (dir, over, written) = (pair.mounted(), AtomicBool::new(false), AtomicU32::new(0));
+        let (dir, stop, written) = (pair.mounted(), AtomicBool::new(false), AtomicU32::new(0));
         let mut open = File::create(dir.join("open")).expect("create a file");
         let refused = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_by_path(&dir, &over, &written));
-            for time in 1..=TIMES {
+            let writer = scope.spawn(|| write_by_path(&dir, &stop, &written));
+            for time in 1..=UNMOUNTS {
                 let before = written.load(SeqCst);
                 unmount(&pair.a, &pair.dir_a);
                 open.write_all(b"still here\n")
-                    .expect("an open file goes on");
-                told(pair.primary(), "is mounted again", time);
-                let goes_on = wait_for(PATIENCE, || {
+                    .expect("an open file remains writable");
+                wait_for_log(pair.primary(), "has been mounted again", time);
+                let resumed = wait_for(DEFAULT_TIMEOUT, || {
                     (written.load(SeqCst) > before + 10).then_some(())
                 });
                 assert!(
-                    goes_on.is_some(),
-                    "nothing can be written by its path: {}",
+                    resumed.is_some(),
+                    "writes by path do not resume: {}",
                     pair.primary().stderr()
                 );
             }
-            over.store(true, SeqCst);
+            stop.store(true, SeqCst);
             writer.join().expect("the writer does not panic")
         });
         let written = written.load(SeqCst);
-        eprintln!("{written} files written by their path, {refused} refused, in {TIMES} times");
+        eprintln!(
+            "{written} files written by path and {refused} refused during {UNMOUNTS} unmounts"
+        );
         pair.primary().wait_state("PRIM", "uptodate");
         pair.sync();
         for number in 0..written {
-            let there = fs::read_to_string(pair.replica().join(format!("by-path-{number}")));
+            let on_secondary = fs::read_to_string(pair.replica().join(format!("by-path-{number}")));
             assert_eq!(
-                there.expect("what was acknowledged is on the secondary"),
+                on_secondary.expect("every acknowledged file is on the secondary"),
                 number.to_string()
             );
         }
@@ -94,52 +105,52 @@ fn the_primary_is_unmounted_beneath_a_writer() {
                 .expect("read")
                 .lines()
                 .count(),
-            TIMES
+            UNMOUNTS
         );
         drop(open);
         pair.finish();
     });
 }
 
-/// Whatever gets through to the bare directory is found there, and brought to the secondary.
+/// Any write that reaches the backing directory is found there and replicated to the secondary.
 #[test]
-fn the_primary_is_laid_bare_beneath_a_writer() {
+fn writes_to_exposed_backing_directory_are_replicated() {
     scenario("unmounted-bare", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
-        let (dir, over, written) = (pair.mounted(), AtomicBool::new(false), AtomicU32::new(0));
+        let (dir, stop, written) = (pair.mounted(), AtomicBool::new(false), AtomicU32::new(0));
         std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_by_path(&dir, &over, &written));
+            let writer = scope.spawn(|| write_by_path(&dir, &stop, &written));
             for _ in 0..5 {
                 unmount_all(&pair.a, &pair.dir_a);
                 let before = written.load(SeqCst);
-                let goes_on = wait_for(PATIENCE, || {
+                let resumed = wait_for(DEFAULT_TIMEOUT, || {
                     (written.load(SeqCst) > before + 10).then_some(())
                 });
                 assert!(
-                    goes_on.is_some(),
-                    "nothing can be written by its path: {}",
+                    resumed.is_some(),
+                    "writes by path do not resume: {}",
                     pair.primary().stderr()
                 );
             }
-            over.store(true, SeqCst);
+            stop.store(true, SeqCst);
             writer.join().expect("the writer does not panic")
         });
         let written = written.load(SeqCst);
         eprintln!(
-            "{written} files written; past the replication: {}",
+            "{written} files written; periods without replication: {}",
             pair.primary()
                 .stderr()
-                .matches("past the replication")
+                .matches("modified without replication")
                 .count()
         );
         for number in 0..written {
-            let there = || {
+            let on_secondary = || {
                 fs::read_to_string(pair.replica().join(format!("by-path-{number}")))
                     .is_ok_and(|text| text == number.to_string())
             };
             assert!(
-                wait_for(PATIENCE, || there().then_some(())).is_some(),
-                "file {number} was acknowledged: {}",
+                wait_for(DEFAULT_TIMEOUT, || on_secondary().then_some(())).is_some(),
+                "acknowledged file {number} was not replicated: {}",
                 pair.primary().stderr()
             );
         }
@@ -149,7 +160,7 @@ fn the_primary_is_laid_bare_beneath_a_writer() {
 }
 
 #[test]
-fn something_is_mounted_over_the_primary() {
+fn foreign_mount_over_primary_is_moved_away() {
     scenario("mounted-over", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         pair.a.run([
@@ -159,7 +170,7 @@ fn something_is_mounted_over_the_primary() {
             Path::new("none"),
             &pair.dir_a,
         ]);
-        told(pair.primary(), "was moved to", 1);
+        wait_for_log(pair.primary(), "has been moved to", 1);
         fs::write(pair.mounted().join("file"), "replicated").expect("write");
         pair.sync();
         assert_eq!(
@@ -171,31 +182,42 @@ fn something_is_mounted_over_the_primary() {
 }
 
 #[test]
-fn the_cover_of_the_secondary_is_taken_off() {
+fn removed_read_only_cover_is_restored() {
     scenario("unmounted-b", LIMIT, |lab| {
         let pair = Pair::in_sync(lab);
         fs::write(pair.mounted().join("file"), "of the primary").expect("write");
-        let (dir, over, written) = (pair.replica(), AtomicBool::new(false), AtomicU32::new(0));
+        let (dir, stop, written) = (pair.replica(), AtomicBool::new(false), AtomicU32::new(0));
         std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_by_path(&dir, &over, &written));
-            for time in 1..=TIMES {
+            let writer = scope.spawn(|| write_by_path(&dir, &stop, &written));
+            for time in 1..=UNMOUNTS {
                 unmount(&pair.b, &pair.dir_b);
-                told(pair.secondary(), "is read-only again", time);
+                wait_for_log(
+                    pair.secondary(),
+                    "was unmounted and has been restored",
+                    time,
+                );
             }
-            assert_eq!(written.load(SeqCst), 0, "the secondary was changed");
+            assert_eq!(written.load(SeqCst), 0, "the secondary was modified");
             unmount_all(&pair.b, &pair.dir_b);
-            told(pair.secondary(), "is read-only again", TIMES + 1);
-            over.store(true, SeqCst);
+            wait_for_log(
+                pair.secondary(),
+                "was unmounted and has been restored",
+                UNMOUNTS + 1,
+            );
+            stop.store(true, SeqCst);
             writer.join().expect("the writer does not panic");
         });
-        eprintln!("{} files got through", written.load(SeqCst));
+        eprintln!(
+            "{} writes reached the backing directory",
+            written.load(SeqCst)
+        );
         let gone = |number: u32| !dir.join(format!("by-path-{number}")).exists();
-        let undone = wait_for(PATIENCE, || {
+        let undone = wait_for(DEFAULT_TIMEOUT, || {
             (0..=written.load(SeqCst)).all(gone).then_some(())
         });
         assert!(
             undone.is_some(),
-            "the secondary stays changed: {}",
+            "the secondary's modifications were not reverted: {}",
             pair.secondary().stderr()
         );
         pair.wait_in_sync();

@@ -1,5 +1,5 @@
-//! The disk that held the replica is not mounted: an empty directory in its place is no reason to
-//! delete everything on the other side, nor to fill the wrong disk.
+//! The disk that holds the replica is not mounted. The empty mount point must neither cause the
+//! peer's data to be deleted nor be filled with a copy on the wrong disk.
 
 use crate::LIMIT;
 use std::fs;
@@ -7,21 +7,21 @@ use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn unmounted_disk() {
+fn engines_refuse_to_start_without_their_disk() {
     scenario("unmounted-disk", LIMIT, |lab| {
         let (a, b) = (lab.host("a"), lab.host("b"));
         let dir_a = a.small_disk("disk-a", "ext4", 64);
         let dir_b = b.small_disk("disk-b", "ext4", 64);
-        let mut pair = Pair::on(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         fs::write(pair.mounted().join("precious"), "data").expect("write");
         pair.sync();
-        pair.primary.take().expect("runs").stop();
-        pair.secondary.take().expect("runs").stop();
+        pair.primary.take().expect("the engine is running").stop();
+        pair.secondary.take().expect("the engine is running").stop();
 
         pair.a.run([std::path::Path::new("umount"), &pair.dir_a]);
-        pair.mount().spawn().must_refuse(&["mount"]);
+        pair.mount().spawn().assert_refuses(&["mount"]);
         pair.b.run([std::path::Path::new("umount"), &pair.dir_b]);
-        pair.receive().spawn().must_refuse(&["mount"]);
+        pair.receive().spawn().assert_refuses(&["mount"]);
     });
 }

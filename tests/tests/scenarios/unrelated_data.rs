@@ -1,5 +1,5 @@
-//! The receiver's directory holds data that is no replica of the sender's: refused unless the operator gives it up, and kept beside
-//! the copy then.
+//! The receiver's directory holds data that is unrelated to the sender's. The sender is refused
+//! unless the operator passes `--discard-local`, and the data is then saved as a conflict copy.
 
 use crate::LIMIT;
 use std::fs;
@@ -7,14 +7,14 @@ use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn unrelated_data() {
+fn unrelated_data_is_refused_then_preserved() {
     scenario("unrelated-data", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         fs::write(pair.dir_a.join("mine"), "of the primary").expect("write");
         fs::write(pair.dir_b.join("theirs"), "not a replica").expect("write");
         let mut secondary = pair.receive().spawn();
         let mut primary = pair.mount().spawn();
-        secondary.must_explain(&["discard-local"]);
+        secondary.assert_explains(&["discard-local"]);
         assert_eq!(
             fs::read_to_string(pair.dir_b.join("theirs")).expect("kept"),
             "not a replica"
@@ -29,12 +29,12 @@ fn unrelated_data() {
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert!(!pair.replica().join("theirs").exists());
-        // A copy took its place at once, and nothing was left of it.
+        // Regression check: the data used to be overwritten without a conflict copy.
         let kept = fs::read_dir(pair.dir_b.join(".understudy/kept"))
-            .expect("something is kept")
+            .expect("the conflict copy directory exists")
             .flatten()
             .next()
-            .expect("a tree");
+            .expect("a conflict copy exists");
         assert_eq!(
             fs::read_to_string(kept.path().join("tree/theirs")).expect("kept"),
             "not a replica"

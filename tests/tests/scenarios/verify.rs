@@ -1,5 +1,5 @@
-//! Somebody changes the secondary's files beneath its engine: `verify` finds what, and nothing else, whatever the
-//! application does meanwhile; a repair heals it.
+//! The secondary's files are modified out of band. `verify` must find exactly those differences,
+//! whatever the application does meanwhile, and a repair must remove them.
 
 use crate::LIMIT;
 use serde_json::Value;
@@ -12,7 +12,7 @@ use tests::hosts::Host;
 use tests::lab::scenario;
 use tests::pair::Pair;
 use tests::rng::seed;
-use tests::storm::{Shape, Storm, grow};
+use tests::storm::{Shape, Storm, generate_tree};
 
 const SHAPE: Shape = Shape {
     outer: 6,
@@ -23,76 +23,80 @@ const SHAPE: Shape = Shape {
 };
 const THREADS: usize = 3;
 
-/// Runs it and gives its exit code and what it said.
-pub(super) fn verify(host: &Host, words: &[&str]) -> (Option<i32>, Value) {
+/// Runs `verify --json` and returns its exit code and output.
+pub(super) fn verify(host: &Host, arguments: &[&str]) -> (Option<i32>, Value) {
     let output = command(host)
         .args(["verify", "pair", "--json"])
-        .args(words)
+        .args(arguments)
         .output()
         .expect("run nsenter");
-    let said = serde_json::from_slice(&output.stdout)
+    let report = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|_| String::from_utf8_lossy(&output.stderr).into());
-    (output.status.code(), said)
+    (output.status.code(), report)
 }
 
-/// What was found, as `kind path`, sorted.
-pub(super) fn found(said: &Value) -> Vec<String> {
-    let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let listed = said["differences"]
+/// Returns the reported differences as sorted `kind path` strings.
+pub(super) fn reported_differences(report: &Value) -> Vec<String> {
+    let as_string = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let listed = report["differences"]
         .as_array()
-        .unwrap_or_else(|| panic!("no list in {said}"));
+        .unwrap_or_else(|| panic!("no list in {report}"));
     let mut found: Vec<String> = listed
         .iter()
-        .map(|one| format!("{} {}", word(&one["kind"]), word(&one["path"])))
+        .map(|entry| {
+            format!(
+                "{} {}",
+                as_string(&entry["kind"]),
+                as_string(&entry["path"])
+            )
+        })
         .collect();
     found.sort();
     found
 }
 
-/// The secondary's files, beneath the cover that its engine has put over them.
-fn beneath(pair: &Pair) -> PathBuf {
-    let above = pair
-        .dir_b
-        .parent()
-        .expect("it lies in the host's directory");
-    let under = above.join("beneath");
-    pair.b.run([Path::new("mkdir"), Path::new("-p"), &under]);
+/// Returns the secondary's backing directory, under the engine's read-only cover.
+fn secondary_backing_dir(pair: &Pair) -> PathBuf {
+    let parent = pair.dir_b.parent().expect("the directory has a parent");
+    let alias = parent.join("beneath");
+    pair.b.run([Path::new("mkdir"), Path::new("-p"), &alias]);
     pair.b
-        .run([Path::new("mount"), Path::new("--bind"), above, &under]);
+        .run([Path::new("mount"), Path::new("--bind"), parent, &alias]);
     pair.b
-        .view(&under.join(pair.dir_b.file_name().expect("it has a name")))
+        .view(&alias.join(pair.dir_b.file_name().expect("the directory has a name")))
 }
 
-/// One byte, with the time put back: only the content tells.
-fn corrupt(path: &Path, at: u64) {
+/// Flips one bit and restores the modification time, so that only the content differs.
+fn corrupt(path: &Path, offset: u64) {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .open(path)
-        .expect("open it");
+        .expect("open the file");
     let time = file
         .metadata()
         .and_then(|meta| meta.modified())
-        .expect("look at it");
+        .expect("read the modification time");
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at).expect("read");
-    file.write_all_at(&[byte[0] ^ 1], at).expect("write");
-    file.set_modified(time).expect("put its time back");
+    file.read_exact_at(&mut byte, offset).expect("read");
+    file.write_all_at(&[byte[0] ^ 1], offset).expect("write");
+    file.set_modified(time)
+        .expect("restore the modification time");
 }
 
-/// A change of the names in a directory, with its time put back.
-fn keep_time(dir: &Path, change: impl FnOnce()) {
+/// Runs `change` on the entries of a directory, and restores the directory's modification time.
+fn with_preserved_mtime(dir: &Path, change: impl FnOnce()) {
     let time = fs::metadata(dir)
         .and_then(|meta| meta.modified())
-        .expect("look at it");
+        .expect("read the modification time");
     change();
     File::open(dir)
         .and_then(|dir| dir.set_modified(time))
-        .expect("put its time back");
+        .expect("restore the modification time");
 }
 
 #[test]
-fn verify_finds_what_was_changed_beneath_and_repairs_it() {
+fn verify_finds_and_repairs_out_of_band_changes() {
     scenario("verify", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(pair.receive().spawn());
@@ -115,15 +119,15 @@ fn verify_finds_what_was_changed_beneath_and_repairs_it() {
         )
         .expect("setxattr");
         pair.sync();
-        let (code, said) = verify(&pair.a, &[]);
+        let (code, report) = verify(&pair.a, &[]);
         assert_eq!(
-            (code, said["difference_count"].as_u64()),
+            (code, report["difference_count"].as_u64()),
             (Some(0), Some(0)),
-            "{said}"
+            "{report}"
         );
-        let files = beneath(&pair).join("d");
+        let files = secondary_backing_dir(&pair).join("d");
         corrupt(&files.join("bytes"), 150_000);
-        keep_time(&files, || {
+        with_preserved_mtime(&files, || {
             fs::remove_file(files.join("gone")).expect("remove");
             fs::write(files.join("stranger"), "nobody's").expect("write");
         });
@@ -135,92 +139,97 @@ fn verify_finds_what_was_changed_beneath_and_repairs_it() {
             rustix::fs::XattrFlags::empty(),
         )
         .expect("setxattr");
-        let wanted = [
+        let expected = [
             "attributes /d/e/xattr",
             "attributes /d/mode",
             "content /d/bytes",
             "extra /d/stranger",
             "missing /d/gone",
         ];
-        for words in [&[][..], &["--direct"]] {
-            let (code, said) = verify(&pair.a, words);
+        for arguments in [&[][..], &["--direct"]] {
+            let (code, report) = verify(&pair.a, arguments);
             assert_eq!(
-                (code, found(&said)),
-                (Some(5), wanted.map(String::from).to_vec()),
-                "{said}"
+                (code, reported_differences(&report)),
+                (Some(5), expected.map(String::from).to_vec()),
+                "{report}"
             );
-            let bytes = said["differences"]
+            let bytes = report["differences"]
                 .as_array()
-                .and_then(|all| all.iter().find(|one| one["kind"] == "content"))
+                .and_then(|entries| entries.iter().find(|entry| entry["kind"] == "content"))
                 .expect("found");
             assert_eq!(
                 bytes["ranges"],
                 serde_json::json!([[147_456, 4096]]),
-                "{said}"
+                "{report}"
             );
         }
         let (code, _) = verify(&pair.b, &[]);
-        assert_eq!(code, Some(3), "only the primary can tell");
-        // What it says of a repair is what it had found; what is left says whether it helped.
-        let (code, said) = verify(&pair.a, &["--repair"]);
+        assert_eq!(code, Some(3), "verify must be run on the primary");
+        // A repair reports the differences that it found, and `left_count` shows whether it
+        // succeeded.
+        let (code, report) = verify(&pair.a, &["--repair"]);
         assert_eq!(
-            (code, found(&said), said["left_count"].as_u64()),
-            (Some(5), wanted.map(String::from).to_vec(), Some(0)),
-            "{said}"
+            (
+                code,
+                reported_differences(&report),
+                report["left_count"].as_u64()
+            ),
+            (Some(5), expected.map(String::from).to_vec(), Some(0)),
+            "{report}"
         );
         pair.wait_in_sync();
-        let (code, said) = verify(&pair.a, &[]);
+        let (code, report) = verify(&pair.a, &[]);
         assert_eq!(
-            (code, said["difference_count"].as_u64()),
+            (code, report["difference_count"].as_u64()),
             (Some(0), Some(0)),
-            "{said}"
+            "{report}"
         );
         pair.lose_secondary();
         let (code, _) = verify(&pair.a, &[]);
-        assert_eq!(code, Some(3), "there is nothing to compare with");
-        pair.secondary_returns();
+        assert_eq!(code, Some(3), "verify requires a connected secondary");
+        pair.restart_secondary();
         fs::remove_dir_all(mount.join("d/local/inner")).expect("remove");
         pair.finish();
     });
 }
 
 #[test]
-fn verify_beneath_a_storm_finds_nothing_but_what_is_wrong() {
+fn verify_under_load_reports_only_real_differences() {
     scenario("verify-storm", 2 * LIMIT, |lab| {
         let seed = seed("verify-storm");
         let mut pair = Pair::prepare(lab);
-        grow(&pair.dir_a, SHAPE, seed);
+        generate_tree(&pair.dir_a, SHAPE, seed);
         fs::create_dir(pair.dir_a.join("calm")).expect("mkdir");
         fs::write(pair.dir_a.join("calm/victim"), pattern(300_000)).expect("write");
         pair.start();
         let storm = Storm::start(&pair.mounted(), SHAPE, THREADS, seed);
         let mut rechecked = 0;
         for _ in 0..6 {
-            let (code, said) = verify(&pair.a, &[]);
+            let (code, report) = verify(&pair.a, &[]);
             assert_eq!(
-                (code, said["difference_count"].as_u64()),
+                (code, report["difference_count"].as_u64()),
                 (Some(0), Some(0)),
-                "{said}"
+                "{report}"
             );
-            rechecked += said["rechecked"].as_u64().unwrap_or(0);
+            rechecked += report["rechecked"].as_u64().unwrap_or(0);
         }
         assert!(
             rechecked > 0,
-            "the storm was so calm that nothing ever seemed to differ"
+            "the load was too light to cause any transient difference"
         );
-        // The control: it does see what is wrong.
-        corrupt(&beneath(&pair).join("calm/victim"), 70_000);
-        let (code, said) = verify(&pair.a, &[]);
+        // The negative control: a real difference is still found.
+        corrupt(&secondary_backing_dir(&pair).join("calm/victim"), 70_000);
+        let (code, report) = verify(&pair.a, &[]);
         assert_eq!(
-            (code, found(&said)),
+            (code, reported_differences(&report)),
             (Some(5), vec!["content /calm/victim".to_owned()]),
-            "{said}"
+            "{report}"
         );
-        let (code, said) = verify(&pair.a, &["--repair"]);
+        let (code, report) = verify(&pair.a, &["--repair"]);
         assert_eq!(
-            (code, said["left_count"].as_u64()),
+            (code, report["left_count"].as_u64()),
             (Some(5), Some(0)),
-            "{said}"
+            "{report}"
         );
         storm.stop();
         pair.wait_in_sync();

@@ -1,4 +1,4 @@
-//! Two versions that do not understand each other: told, and nothing is replicated.
+//! The nodes have incompatible protocol versions. That is reported, and nothing is replicated.
 
 use crate::LIMIT;
 use std::fs;
@@ -6,7 +6,7 @@ use tests::lab::scenario;
 use tests::pair::Pair;
 
 #[test]
-fn version_skew() {
+fn incompatible_protocol_version_is_refused() {
     scenario("version-skew", LIMIT, |lab| {
         let pair = Pair::prepare(lab);
         fs::write(pair.dir_a.join("file"), "must not travel").expect("write");
@@ -16,7 +16,7 @@ fn version_skew() {
             .spawn();
         secondary.wait_ready();
         let mut primary = pair.mount().spawn();
-        primary.must_explain(&["version"]);
+        primary.assert_explains(&["version"]);
         assert!(!pair.dir_b.join("file").exists());
     });
 }

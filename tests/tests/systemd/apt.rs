@@ -58,9 +58,9 @@ pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
         name: "server",
         image: image.to_owned(),
         host: lab.host("server"),
-        power: None,
+        container: None,
     };
-    machine.switch_on();
+    machine.power_on();
     machine.wait_up();
     let installer = concat!(env!("CARGO_MANIFEST_DIR"), "/apt");
     let target = machine.host.dir.join("root/opt").display().to_string();

@@ -1,13 +1,16 @@
-//! The ways over, by the commands of the manual's own pages: a vendor's unit, keepalived, and Pacemaker. Each ends with the way back.
-//! There is no DRBD in this kernel: a mount that Pacemaker makes stands in for its device.
+//! Migrates from a vendor's unit, keepalived and Pacemaker, using the commands from the manual.
+//! Each migration ends by reverting it.
+//!
+//! The test kernel has no DRBD, so a bind mount managed by Pacemaker stands in for its device.
 
-use super::{Machine, Pair, SOON};
+use super::{Machine, Pair, REACTION_TIMEOUT};
 use std::path::Path;
 use std::sync::Arc;
 use tests::engine::wait_for;
 use tests::lab::Lab;
 
-/// A vendor's application: notes each line that it is sent, and answers with its machine and all that it has noted.
+/// Installs a vendor application that records each line it receives and responds with its host name
+/// and all recorded lines.
 const INSTALL: &str = r#"set -e; systemctl disable --now postgresql
 useradd --system --uid 777 shop; install -d -o shop /srv/shop /var/log/shop; mkdir /opt/shop
 cat > /opt/shop/serve <<'END'
@@ -57,12 +60,12 @@ const PAGES: [&str; 2] = [
     include_str!("../../../docs/applications.md"),
 ];
 
-/// Says these lines, which have to stand in the manual.
-fn say(nodes: &[&Machine], lines: &[&str]) {
+/// Runs `lines` on `nodes`, after asserting that each appears in the manual.
+fn run_documented(nodes: &[&Machine], lines: &[&str]) {
     for line in lines {
         assert!(
             PAGES.iter().any(|page| page.contains(line)),
-            "the manual does not say `{line}`"
+            "the manual does not contain `{line}`"
         );
         nodes
             .iter()
@@ -70,36 +73,36 @@ fn say(nodes: &[&Machine], lines: &[&str]) {
     }
 }
 
-fn ask(pair: &Pair, address: &str, order: &str) -> String {
-    let words = format!("exec 3<> /dev/tcp/{address}/8800; echo {order} >&3; cat <&3");
+fn send_order(pair: &Pair, address: &str, order: &str) -> String {
+    let script = format!("exec 3<> /dev/tcp/{address}/8800; echo {order} >&3; cat <&3");
     String::from_utf8_lossy(
         &pair
             .hub
-            .try_run(["timeout", "10", "bash", "-c", &words])
+            .try_run(["timeout", "10", "bash", "-c", &script])
             .stdout,
     )
     .into_owned()
 }
 
-/// Waits until a client is told this, then it gives its `order`.
-fn serves(pair: &Pair, address: &str, expected: &str, order: &str) {
-    let told = || ask(pair, address, "");
+/// Waits until a client gets the response `expected`, and then submits `order`.
+fn assert_serves(pair: &Pair, address: &str, expected: &str, order: &str) {
+    let response = || send_order(pair, address, "");
     assert!(
-        wait_for(SOON, || (told() == expected).then_some(())).is_some(),
-        "`{}` in place of `{expected}`",
-        told()
+        wait_for(REACTION_TIMEOUT, || (response() == expected).then_some(())).is_some(),
+        "got `{}` instead of `{expected}`",
+        response()
     );
     assert_eq!(
-        ask(pair, address, order),
+        send_order(pair, address, order),
         format!("{expected} {order}").trim_end()
     );
 }
 
-fn leave(pair: &Pair, module: &str) {
+fn revert_migration(pair: &Pair, module: &str) {
     let block = PAGES[0]
         .split("```")
         .nth(1)
-        .expect("the page begins with the way back");
+        .expect("the page starts with the steps to revert");
     for line in block.replace("crm", module).trim().lines() {
         pair.nodes
             .iter()
@@ -110,28 +113,28 @@ fn leave(pair: &Pair, module: &str) {
 
 const VIRTUAL: &str = "10.0.0.100";
 
-pub fn story(lab: &Arc<Lab>, image: &Path) {
+pub fn run_migrations(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::without_a_module(lab, image);
     pair.nodes.iter().for_each(|node| drop(node.run(INSTALL)));
-    // It looks for other nodes for 20 s.
+    // Start it early, because it searches for other nodes for 20 s.
     pair.nodes[0].run("systemctl start pacemaker");
-    a_unit(&pair);
-    keepalived(&pair);
-    pacemaker(&pair);
+    migrate_from_unit(&pair);
+    migrate_from_keepalived(&pair);
+    migrate_from_pacemaker(&pair);
 }
 
-fn a_unit(pair: &Pair) {
+fn migrate_from_unit(pair: &Pair) {
     let [one, two] = &pair.nodes;
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run("systemctl enable --now shop")));
-    serves(pair, "10.0.0.1", "node1:", "tea");
-    say(
+    assert_serves(pair, "10.0.0.1", "node1:", "tea");
+    run_documented(
         &[one],
         &["understudy module create shop --from-unit shop.service --set address=10.0.0.100/24"],
     );
-    say(&[one, two], &["systemctl disable --now shop.service"]);
-    say(
+    run_documented(&[one, two], &["systemctl disable --now shop.service"]);
+    run_documented(
         &[one],
         &[
             "understudy config push",
@@ -139,53 +142,53 @@ fn a_unit(pair: &Pair) {
         ],
     );
     pair.wait_in_sync(0);
-    serves(pair, VIRTUAL, "node1: tea", "milk");
+    assert_serves(pair, VIRTUAL, "node1: tea", "milk");
     one.run("! mountpoint /var/log/shop && understudy swap shop");
-    serves(pair, VIRTUAL, "node2: tea milk", "");
+    assert_serves(pair, VIRTUAL, "node2: tea milk", "");
     pair.wait_in_sync(1);
-    leave(pair, "shop");
+    revert_migration(pair, "shop");
 }
 
-fn keepalived(pair: &Pair) {
+fn migrate_from_keepalived(pair: &Pair) {
     let [one, two] = &pair.nodes;
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run(KEEPALIVED)));
     for node in [one, two] {
         node.run("systemctl start shop; systemctl enable --now keepalived");
-        serves(pair, VIRTUAL, "node1: tea milk", "");
+        assert_serves(pair, VIRTUAL, "node1: tea milk", "");
     }
-    say(&[one, two], &["mkdir -p /srv/edge"]);
-    say(
+    run_documented(&[one, two], &["mkdir -p /srv/edge"]);
+    run_documented(
         &[one],
         &[
             "understudy import keepalived /etc/keepalived/keepalived.conf --directory /srv/edge --name edge",
         ],
     );
-    say(
+    run_documented(
         &[one],
         &["understudy config check", "understudy config push"],
     );
-    say(&[two, one], &["systemctl disable --now keepalived"]);
-    say(&[one], &["understudy promote edge --accept first"]);
+    run_documented(&[two, one], &["systemctl disable --now keepalived"]);
+    run_documented(&[one], &["understudy promote edge --accept first"]);
     pair.wait_in_sync(0);
-    serves(pair, VIRTUAL, "node1: tea milk", "");
+    assert_serves(pair, VIRTUAL, "node1: tea milk", "");
     one.run("touch /run/sick");
-    serves(pair, VIRTUAL, "node2: tea milk", "");
+    assert_serves(pair, VIRTUAL, "node2: tea milk", "");
     one.run("rm /run/sick; understudy reset edge");
     pair.wait_in_sync(1);
-    leave(pair, "edge");
-    say(&[one], &["systemctl enable --now keepalived"]);
-    serves(pair, VIRTUAL, "node1: tea milk", "");
+    revert_migration(pair, "edge");
+    run_documented(&[one], &["systemctl enable --now keepalived"]);
+    assert_serves(pair, VIRTUAL, "node1: tea milk", "");
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run("systemctl stop keepalived shop")));
 }
 
-fn pacemaker(pair: &Pair) {
+fn migrate_from_pacemaker(pair: &Pair) {
     let [one, two] = &pair.nodes;
     one.run(PACEMAKER);
-    serves(pair, VIRTUAL, "node1:", "jam");
+    assert_serves(pair, VIRTUAL, "node1:", "jam");
     two.run("mkdir /srv/plain; mount --bind /srv/plain /srv/shop");
     let change = [
         "understudy module create shop --from mirror --set directory=/srv/shop --set unit=shop.service --set address=10.0.0.100/24",
@@ -195,22 +198,22 @@ fn pacemaker(pair: &Pair) {
         "pcs property set maintenance-mode=true",
         "understudy promote shop --accept first",
     ];
-    say(&[one], &change);
-    for (leader, expected, order) in [(0, "node1: jam", "rye"), (1, "node2: jam rye", "figs")] {
-        pair.wait_in_sync(leader);
-        serves(pair, VIRTUAL, expected, order);
-        say(&[one], &["understudy swap shop"]);
+    run_documented(&[one], &change);
+    for (primary, expected, order) in [(0, "node1: jam", "rye"), (1, "node2: jam rye", "figs")] {
+        pair.wait_in_sync(primary);
+        assert_serves(pair, VIRTUAL, expected, order);
+        run_documented(&[one], &["understudy swap shop"]);
     }
     pair.wait_in_sync(0);
-    leave(pair, "shop");
-    say(&[two], &["umount /srv/shop"]);
-    say(
+    revert_migration(pair, "shop");
+    run_documented(&[two], &["umount /srv/shop"]);
+    run_documented(
         &[one],
         &[
             "pcs property set maintenance-mode=false",
             "pcs resource enable shop-address",
         ],
     );
-    serves(pair, VIRTUAL, "node1: jam rye figs", "");
+    assert_serves(pair, VIRTUAL, "node1: jam rye figs", "");
     assert_eq!(one.run("cat /srv/drbd0/orders"), " jam rye figs");
 }

@@ -1,7 +1,7 @@
 //! Debian's redis, set up with `--from-unit`, is started on the secondary. systemd must refuse the
 //! start, and if the refusal is bypassed, clients must still get the current data after a swap.
 
-use super::{Machine, Pair, SOON};
+use super::{Machine, Pair, REACTION_TIMEOUT};
 use std::path::Path;
 use std::sync::Arc;
 use tests::engine::wait_for;
@@ -40,7 +40,7 @@ const DROP_IN: &str = "/etc/systemd/system/redis-server.service.d/understudy-gua
 const EXPLANATION: &str = "this node is not the primary of module cache";
 const MAIN_PID: &str = "systemctl show --property=MainPID --value redis-server";
 
-pub fn story(lab: &Arc<Lab>, image: &Path) {
+pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::without_a_module(lab, image);
     let [one, two] = &pair.nodes;
     set_up(&pair);
@@ -185,7 +185,7 @@ fn wait_until_guarded(node: &Machine) {
 fn wait_until(node: &Machine, condition: &str) {
     let holds = || node.try_run(condition).filter(|ran| ran.status.success());
     assert!(
-        wait_for(SOON, holds).is_some(),
+        wait_for(REACTION_TIMEOUT, holds).is_some(),
         "{}: timed out waiting for `{condition}`\n{}",
         node.name,
         node.run("journalctl -n 60 -u understudy -u redis-server")

@@ -1,37 +1,39 @@
-//! The main cases as stories beside this file. `UNDERSTUDY_BLESS=1 cargo test -p tests --test simulation transcripts` writes them
-//! anew; whoever does so reads what has changed.
+//! Compares the main failover scenarios with the transcripts stored next to this file.
+//!
+//! `UNDERSTUDY_BLESS=1 cargo test -p tests --test simulation transcripts` regenerates them. Review
+//! the diff afterwards.
 
 use cluster::failover::{Accept, Command};
 use cluster::quorum::QuorumKind;
 use std::path::Path;
-use tests::sim::{Fault, Ms, Proc, Story};
+use tests::sim::{Fault, Ms, Proc, Transcript};
 
-const LONG: Ms = 10_000_000;
+const FOREVER: Ms = 10_000_000;
 
 #[track_caller]
-fn check(name: &str, title: &str, story: &Story) {
-    let told = story.text(title);
+fn assert_transcript(name: &str, title: &str, transcript: &Transcript) {
+    let actual = transcript.text(title);
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/transcripts")
         .join(format!("{name}.txt"));
     if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
-        std::fs::write(&path, &told).expect("the story can be written");
+        std::fs::write(&path, &actual).expect("write the transcript");
     }
-    assert!(story.sound(), "{told}");
-    let written = std::fs::read_to_string(&path).unwrap_or_default();
+    assert!(transcript.is_valid(), "{actual}");
+    let expected = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        written == told,
-        "{} tells another story now (UNDERSTUDY_BLESS=1 writes it):\n{told}",
+        expected == actual,
+        "{} differs from the current transcript (UNDERSTUDY_BLESS=1 regenerates it):\n{actual}",
         path.display()
     );
 }
 
-fn off(node: usize, back: Ms) -> Fault {
-    Fault::Off {
+fn power_off(node: usize, downtime: Ms) -> Fault {
+    Fault::PowerOff {
         node,
-        loses: true,
-        put_back: false,
-        back,
+        loses_unflushed: true,
+        roll_back: false,
+        downtime,
     }
 }
 
@@ -45,67 +47,67 @@ fn cut(length: Ms) -> Fault {
 
 #[test]
 fn first_start() {
-    let mut story = Story::from_nothing(QuorumKind::Witness);
-    story.run(1_000);
-    check(
+    let mut transcript = Transcript::from_first_start(QuorumKind::Witness);
+    transcript.run(1_000);
+    assert_transcript(
         "first_start",
-        "Two nodes without data; the operator names the good side.",
-        &story,
+        "Two nodes without data; the operator chooses the source.",
+        &transcript,
     );
 }
 
 #[test]
 fn secondary_lost() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story.strike(off(1, 8_000)).run(15_000);
-    check(
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript.inject(power_off(1, 8_000)).run(15_000);
+    assert_transcript(
         "secondary_lost",
-        "The secondary loses its power and comes back.",
-        &story,
+        "The secondary loses power and returns.",
+        &transcript,
     );
 }
 
 #[test]
 fn primary_lost() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story.strike(off(0, 10_000)).run(20_000);
-    check(
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript.inject(power_off(0, 10_000)).run(20_000);
+    assert_transcript(
         "primary_lost",
-        "The primary loses its power and comes back.",
-        &story,
+        "The primary loses power and returns.",
+        &transcript,
     );
 }
 
 #[test]
 fn primary_paused() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(Fault::Pause {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(Fault::Pause {
             node: 0,
             process: None,
             length: 8_000,
         })
         .run(20_000);
-    check(
+    assert_transcript(
         "primary_paused",
-        "The primary stands still and wakes up after the takeover.",
-        &story,
+        "The primary is paused and resumes after the failover.",
+        &transcript,
     );
 }
 
 #[test]
 fn engine_killed() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(Fault::Kill {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(Fault::Kill {
             node: 0,
             process: Proc::Engine,
         })
         .run(10_000);
-    check(
+    assert_transcript(
         "engine_killed",
-        "The primary's engine is killed, its host lives.",
-        &story,
+        "The primary's engine is killed while its host keeps running.",
+        &transcript,
     );
 }
 
@@ -116,262 +118,264 @@ fn isolated_with_each_quorum() {
         ("tiebreaker", QuorumKind::Tiebreaker),
         ("none", QuorumKind::None),
     ] {
-        let mut story = Story::new(kind);
-        story.strike(cut(10_000)).run(25_000);
+        let mut transcript = Transcript::new(kind);
+        transcript.inject(cut(10_000)).run(25_000);
         let title =
             format!("All networks between the nodes are cut for ten seconds; quorum: {name}.");
-        check(&format!("isolated_{name}"), &title, &story);
+        assert_transcript(&format!("isolated_{name}"), &title, &transcript);
     }
 }
 
 #[test]
 fn primary_isolated_from_all() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(cut(15_000))
-        .strike(Fault::CutThird {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(cut(15_000))
+        .inject(Fault::CutQuorum {
             nodes: 1,
             directions: 3,
             length: 15_000,
         })
         .run(30_000);
-    check(
+    assert_transcript(
         "primary_isolated",
         "The primary is cut off from the secondary and from the witness.",
-        &story,
+        &transcript,
     );
 }
 
 #[test]
 fn double_power_cut() {
-    let title = "Both nodes lose their power";
+    let title = "Both nodes lose power";
     for (name, first, second, how) in [
-        ("together", 5_000, 5_000, "they come back together."),
+        ("together", 5_000, 5_000, "they return together."),
         (
             "primary_first",
             5_000,
             30_000,
-            "the last primary comes back first.",
+            "the last primary returns first.",
         ),
         (
             "secondary_first",
             30_000,
             5_000,
-            "the last secondary comes back first.",
+            "the last secondary returns first.",
         ),
     ] {
-        let mut story = Story::new(QuorumKind::Witness);
-        story.strike(Fault::BothOff { first, second }).run(40_000);
-        check(
+        let mut transcript = Transcript::new(QuorumKind::Witness);
+        transcript
+            .inject(Fault::PowerOffBoth { first, second })
+            .run(40_000);
+        assert_transcript(
             &format!("power_cut_{name}"),
             &format!("{title}; {how}"),
-            &story,
+            &transcript,
         );
     }
 }
 
 #[test]
 fn power_cut_and_only_the_primary_returns() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(Fault::BothOff {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(Fault::PowerOffBoth {
             first: 5_000,
-            second: LONG,
+            second: FOREVER,
         })
         .run(20_000);
-    story
-        .order(0, Command::Promote(None))
+    transcript
+        .run_command(0, Command::Promote(None))
         .run(1_000)
-        .order(0, Command::Promote(Some(Accept::Outdated)))
+        .run_command(0, Command::Promote(Some(Accept::Outdated)))
         .run(5_000);
-    check(
+    assert_transcript(
         "power_cut_primary_only",
-        "Both nodes lose their power; only the last primary comes back, and the operator decides.",
-        &story,
+        "Both nodes lose power; only the last primary returns, and the operator decides.",
+        &transcript,
     );
 }
 
 #[test]
 fn stale_node_first() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(off(1, 20_000))
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(power_off(1, 20_000))
         .run(5_000)
-        .strike(off(0, 30_000))
+        .inject(power_off(0, 30_000))
         .run(50_000);
-    check(
+    assert_transcript(
         "stale_first",
-        "The secondary goes, then the primary; the stale secondary comes back first and waits.",
-        &story,
+        "The secondary fails, then the primary; the outdated secondary returns first and waits.",
+        &transcript,
     );
 }
 
 #[test]
 fn swap() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .order(0, Command::Swap)
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .run_command(0, Command::Swap)
         .run(3_000)
-        .order(0, Command::Swap)
+        .run_command(0, Command::Swap)
         .run(2_000);
-    check(
+    assert_transcript(
         "swap",
-        "A planned swap; the second order is for a node that is not the primary any more.",
-        &story,
+        "A switchover; the second command goes to a node that is no longer the primary.",
+        &transcript,
     );
 }
 
 #[test]
-fn swap_to_a_node_that_cannot_run_it() {
-    let mut story = Story::without_restarts(QuorumKind::Witness);
-    story
-        .order(0, Command::Swap)
+fn swap_is_handed_back_when_the_application_fails() {
+    let mut transcript = Transcript::without_restarts(QuorumKind::Witness);
+    transcript
+        .run_command(0, Command::Swap)
         .run(200)
-        .strike(Fault::AppFails { node: 1 })
+        .inject(Fault::AppFails { node: 1 })
         .run(5_000);
-    // It comes back once: where it fails after that it stops.
-    story.strike(Fault::AppFails { node: 0 }).run(2_000);
-    check(
+    // The module is handed back only once. If it fails again after that, it stops.
+    transcript.inject(Fault::AppFails { node: 0 }).run(2_000);
+    assert_transcript(
         "swap_handed_back",
-        "The application fails on the node that it was swapped to, before the former primary is in sync.",
-        &story,
+        "After a switchover, the application fails on the new primary before the previous one is in sync.",
+        &transcript,
     );
 }
 
 #[test]
-fn leave_and_leave() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story.strike(Fault::StopAll).run(3_000);
-    story
-        .order(1, Command::Start)
+fn both_stopped_cleanly() {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript.inject(Fault::StopAll).run(3_000);
+    transcript
+        .run_command(1, Command::Start)
         .run(8_000)
-        .order(0, Command::Start)
+        .run_command(0, Command::Start)
         .run(5_000);
-    check(
+    assert_transcript(
         "leave_leave",
-        "Both are stopped in order; the last secondary is started first.",
-        &story,
+        "Both nodes are stopped cleanly; the last secondary is started first.",
+        &transcript,
     );
 }
 
 #[test]
 fn secondary_stopped() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .order(1, Command::Stop)
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .run_command(1, Command::Stop)
         .run(3_000)
-        .order(1, Command::Start)
+        .run_command(1, Command::Start)
         .run(3_000);
-    check(
+    assert_transcript(
         "secondary_stopped",
-        "The secondary is stopped in order and started again.",
-        &story,
+        "The secondary is stopped cleanly and started again.",
+        &transcript,
     );
 }
 
 #[test]
 fn failback() {
-    let mut story = Story::with_failback(QuorumKind::Witness);
-    story.strike(off(0, 10_000)).run(90_000);
-    check(
+    let mut transcript = Transcript::with_failback(QuorumKind::Witness);
+    transcript.inject(power_off(0, 10_000)).run(90_000);
+    assert_transcript(
         "failback",
-        "The preferred node is lost, comes back, and leads again when all was well for a minute.",
-        &story,
+        "The preferred node fails, returns, and becomes primary again after a stable minute.",
+        &transcript,
     );
 }
 
 #[test]
 fn flapping() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(Fault::Flap {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(Fault::Flap {
             period: 1_300,
             times: 4,
             directions: 3,
         })
         .run(25_000);
-    check(
+    assert_transcript(
         "flapping",
-        "All networks come and go every 1.3 s: the application stays where it is.",
-        &story,
+        "All networks flap every 1.3 s; the application does not move.",
+        &transcript,
     );
 }
 
 #[test]
 fn one_way() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(Fault::Cut {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(Fault::Cut {
             networks: 3,
             directions: 1,
             length: 8_000,
         })
         .run(16_000);
-    check(
+    assert_transcript(
         "one_way",
-        "The secondary hears nothing from the primary; the other way works.",
-        &story,
+        "The secondary receives nothing from the primary; the other direction works.",
+        &transcript,
     );
 }
 
 #[test]
 fn witness_lost() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(Fault::ThirdOff {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(Fault::QuorumHostOff {
             blank: false,
             length: 20_000,
         })
         .run(8_000);
-    story.strike(off(1, LONG)).run(6_000);
-    check(
+    transcript.inject(power_off(1, FOREVER)).run(6_000);
+    assert_transcript(
         "witness_lost_then_secondary",
-        "The witness is away, then the secondary is lost: the primary goes on.",
-        &story,
+        "The witness is unreachable, then the secondary fails; the primary continues.",
+        &transcript,
     );
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(Fault::ThirdOff {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(Fault::QuorumHostOff {
             blank: false,
             length: 30_000,
         })
         .run(8_000);
-    story.strike(off(0, 15_000)).run(25_000);
-    check(
+    transcript.inject(power_off(0, 15_000)).run(25_000);
+    assert_transcript(
         "witness_lost_then_primary",
-        "The witness is away, then the primary is lost: the secondary waits for it.",
-        &story,
+        "The witness is unreachable, then the primary fails; the secondary waits for it.",
+        &transcript,
     );
 }
 
 #[test]
 fn witness_blank() {
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(Fault::ThirdOff {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(Fault::QuorumHostOff {
             blank: true,
             length: 1_000,
         })
         .run(6_000);
-    story.strike(off(0, LONG)).run(6_000);
-    check(
+    transcript.inject(power_off(0, FOREVER)).run(6_000);
+    assert_transcript(
         "witness_blank",
-        "The witness has lost its disk, is told anew, and then the primary is lost.",
-        &story,
+        "The witness loses its disk, the pair registers again, and then the primary fails.",
+        &transcript,
     );
-    let mut story = Story::new(QuorumKind::Witness);
-    story
-        .strike(off(1, LONG))
-        .strike(Fault::ThirdOff {
+    let mut transcript = Transcript::new(QuorumKind::Witness);
+    transcript
+        .inject(power_off(1, FOREVER))
+        .inject(Fault::QuorumHostOff {
             blank: true,
             length: 500,
         })
         .run(4_000)
-        .strike(off(0, 3_000))
+        .inject(power_off(0, 3_000))
         .run(15_000);
-    check(
+    assert_transcript(
         "witness_blank_then_alone",
-        "The witness has lost its disk while no pair was in sync.",
-        &story,
+        "The witness loses its disk while the pair is not in sync.",
+        &transcript,
     );
 }

@@ -1,8 +1,10 @@
-//! The shell around schedule and decoder: one thread and two packet sockets for each interface. A socket has one protocol, and whole
-//! Ethernet frames: ours out and the network's in.
+//! The I/O layer around the announcement schedule and the claim decoder.
+//!
+//! Each interface has one thread and two packet sockets. Each socket is bound to one protocol (ARP
+//! or IPv6), and sends and receives complete Ethernet frames.
 
-use super::rival::{Claim, claim};
-use super::{frames, question};
+use super::conflict::{Claim, parse_claim};
+use super::{announcement_frames, probe_frame};
 use crate::interface::Interface;
 use pnet_base::MacAddr;
 use pnet_datalink::{Channel, ChannelType, Config, NetworkInterface};
@@ -18,56 +20,59 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The longest frame that says anything here: a neighbour's message with some options.
-const FRAME: usize = 512;
-/// Frames of one socket before the schedule is looked at again: a flood delays no announcement.
-const BATCH: usize = 64;
-/// A rival that stays is told of again after this.
-pub const REPORT_AGAIN: Duration = Duration::from_secs(60);
-/// Rivals of one address that are told apart; a flood of invented ones is not remembered.
-const RIVALS: usize = 16;
-/// After a socket failed, so that a failure that stays does not spin.
-const AFTER_FAILURE: Duration = Duration::from_millis(50);
+/// The receive buffer size in bytes. It fits a neighbour discovery message with several options.
+const MAX_FRAME_LEN: usize = 512;
+/// The maximum number of frames read from one socket before the schedule is checked again, so that
+/// a flood cannot delay announcements.
+const MAX_FRAMES_PER_POLL: usize = 64;
+/// The interval after which a persistent address conflict is reported again.
+pub const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of conflicting hosts tracked per address. It bounds memory during a flood of
+/// spoofed frames.
+const MAX_TRACKED_CONFLICTS: usize = 16;
+/// The delay after a socket error, which prevents a busy loop if the error persists.
+const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Somebody else claims an address.
+/// An address conflict: another host claims one of this node's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rival {
-    /// The address.
+pub struct AddressConflict {
+    /// The conflicting IP address.
     pub ip: IpAddr,
-    /// Who.
+    /// The MAC address of the other host.
     pub mac: MacAddr,
-    /// It was announced here when he was heard; false: only asked for.
+    /// True if this node was announcing the address, and false if it was only probing for it.
     pub announced: bool,
 }
 
-/// Is told of rivals, in the announcer's thread: it must return soon and must not call the announcer.
-pub type OnRival = Box<dyn Fn(Rival) + Send>;
+/// A callback for address conflicts. It runs in the announcer's thread, so it must return quickly
+/// and must not call the announcer.
+pub type ConflictHandler = Box<dyn Fn(AddressConflict) + Send>;
 
-/// Who we are on this network.
+/// This node's addresses on the network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Identity {
-    /// Where our addresses are.
+    /// The MAC address that is announced for the virtual addresses.
     mac: MacAddr,
-    /// Nobody with one of these is a rival.
-    own: Vec<MacAddr>,
-    /// To ask from.
+    /// All MAC addresses of this node. Claims from them are not conflicts.
+    local_macs: Vec<MacAddr>,
+    /// The source address for IPv6 probes.
     link_local: Option<Ipv6Addr>,
 }
 
 #[derive(Default)]
 struct AnnouncedAddress {
-    /// None: only listened for.
+    /// The announcement schedule, or `None` if the address is only monitored.
     schedule: Option<Schedule>,
-    /// When each rival was last told of.
-    rivals: BTreeMap<MacAddr, Instant>,
-    last: Option<MacAddr>,
+    /// The time at which each conflicting host was last reported.
+    reported_conflicts: BTreeMap<MacAddr, Instant>,
+    last_claimant: Option<MacAddr>,
 }
 
 struct State {
     identity: Identity,
     entries: BTreeMap<IpAddr, AnnouncedAddress>,
     stop: bool,
-    /// The last send failed: told once.
+    /// True if the last send failed. Consecutive failures are logged only once.
     failing: bool,
 }
 
@@ -77,25 +82,27 @@ struct Shared {
     neighbor: PacketSocket,
     wake: OwnedFd,
     state: Mutex<State>,
-    heard: Condvar,
+    conflict_seen: Condvar,
 }
 
-/// Announces addresses on one interface and hears who else claims them. Ends, silently, when it is dropped.
+/// Announces addresses on one interface and detects other hosts that claim them. Dropping it stops
+/// its thread without sending anything.
 pub struct Announcer {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Announcer {
-    /// On an Ethernet `interface`. `own`: the node's Ethernet addresses; `link_local`: the interface's.
+    /// Starts an announcer on the Ethernet `interface`. `local_macs` are all MAC addresses of this
+    /// node, and `link_local` is the IPv6 link-local address of the interface.
     pub fn open(
         interface: &Interface,
-        own: Vec<MacAddr>,
+        local_macs: Vec<MacAddr>,
         link_local: Option<Ipv6Addr>,
-        on_rival: OnRival,
+        on_conflict: ConflictHandler,
     ) -> io::Result<Announcer> {
         let mac = interface.mac.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::Unsupported, "it is no Ethernet interface")
+            io::Error::new(io::ErrorKind::Unsupported, "not an Ethernet interface")
         })?;
         let shared = Arc::new(Shared {
             name: interface.name.clone(),
@@ -105,88 +112,96 @@ impl Announcer {
             state: Mutex::new(State {
                 identity: Identity {
                     mac,
-                    own,
+                    local_macs,
                     link_local,
                 },
                 entries: BTreeMap::new(),
                 stop: false,
                 failing: false,
             }),
-            heard: Condvar::new(),
+            conflict_seen: Condvar::new(),
         });
-        let in_thread = shared.clone();
+        let thread_shared = shared.clone();
         let thread = std::thread::Builder::new()
             .name("vip-announce".into())
-            .spawn(move || in_thread.run(&on_rival))?;
+            .spawn(move || thread_shared.run(&on_conflict))?;
         Ok(Announcer {
             shared,
             thread: Some(thread),
         })
     }
 
-    /// Asks who has `ip` and listens from now on.
-    pub fn ask(&self, ip: IpAddr) {
+    /// Sends a probe for `ip` and starts monitoring it for conflicts.
+    pub fn probe(&self, ip: IpAddr) {
         let mut state = self.shared.lock();
-        state.entries.entry(ip).or_default().last = None;
-        self.shared.send(&mut state, ip, Due::AnnounceAndAsk, false);
+        state.entries.entry(ip).or_default().last_claimant = None;
+        self.shared
+            .send(&mut state, ip, DueAction::AnnounceAndProbe, false);
     }
 
-    /// The rivals heard since `addresses` were asked for; waits until `deadline` unless each has one.
-    pub fn answers(&self, addresses: &[IpAddr], deadline: Instant) -> Vec<(IpAddr, MacAddr)> {
-        let heard = |state: &State| -> Vec<(IpAddr, MacAddr)> {
+    /// Returns the conflicts detected since `addresses` were probed. Waits until `deadline`, or
+    /// until every address has a conflict.
+    pub fn wait_for_conflicts(
+        &self,
+        addresses: &[IpAddr],
+        deadline: Instant,
+    ) -> Vec<(IpAddr, MacAddr)> {
+        let conflicts = |state: &State| -> Vec<(IpAddr, MacAddr)> {
             addresses
                 .iter()
-                .filter_map(|ip| Some((*ip, state.entries.get(ip)?.last?)))
+                .filter_map(|ip| Some((*ip, state.entries.get(ip)?.last_claimant?)))
                 .collect()
         };
         let mut state = self.shared.lock();
         loop {
-            let found = heard(&state);
-            let left = deadline.saturating_duration_since(Instant::now());
-            if found.len() == addresses.len() || left.is_zero() {
+            let found = conflicts(&state);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if found.len() == addresses.len() || remaining.is_zero() {
                 return found;
             }
             state = self
                 .shared
-                .heard
-                .wait_timeout(state, left)
+                .conflict_seen
+                .wait_timeout(state, remaining)
                 .unwrap_or_else(PoisonError::into_inner)
                 .0;
         }
     }
 
-    /// Announces `ip` at once, before this returns, and then by the schedule; from its beginning when it is announced already.
+    /// Announces `ip` before returning, and then according to the schedule. Restarts the schedule
+    /// if the address is already announced.
     pub fn announce(&self, ip: IpAddr) {
         let now = Instant::now();
         let mut state = self.shared.lock();
         let mut schedule = Schedule::new(now);
-        let due = schedule.take(now);
+        let due = schedule.take_due(now);
         state.entries.entry(ip).or_default().schedule = Some(schedule);
         self.shared.send(&mut state, ip, due, true);
         drop(state);
         self.shared.wake();
     }
 
-    /// No word about `ip` any more.
+    /// Stops announcing and monitoring `ip`.
     pub fn withdraw(&self, ip: IpAddr) {
         self.shared.lock().entries.remove(&ip);
     }
 
-    /// Whether any address is announced or listened for.
+    /// Returns true if no address is announced or monitored.
     pub fn is_idle(&self) -> bool {
         self.shared.lock().entries.is_empty()
     }
 
-    /// The interface as it is now. With another Ethernet address everything is announced anew.
-    pub fn update(&self, mac: MacAddr, own: Vec<MacAddr>, link_local: Option<Ipv6Addr>) {
+    /// Updates the addresses of the interface. If its MAC address has changed, all announcement
+    /// schedules restart.
+    pub fn update(&self, mac: MacAddr, local_macs: Vec<MacAddr>, link_local: Option<Ipv6Addr>) {
         let mut state = self.shared.lock();
-        let moved = state.identity.mac != mac;
+        let mac_changed = state.identity.mac != mac;
         state.identity = Identity {
             mac,
-            own,
+            local_macs,
             link_local,
         };
-        if moved {
+        if mac_changed {
             let now = Instant::now();
             state
                 .entries
@@ -204,7 +219,8 @@ impl Drop for Announcer {
         self.shared.lock().stop = true;
         self.shared.wake();
         if let Some(thread) = self.thread.take() {
-            // It panics only where `on_rival` does, which has been seen on stderr.
+            // The thread panics only if `on_conflict` does, and that has already been printed to
+            // stderr.
             let _ = thread.join();
         }
     }
@@ -216,11 +232,11 @@ impl Shared {
     }
 
     fn wake(&self) {
-        // It fails only when its counter is full: then the thread wakes anyway.
+        // The write fails only if the counter is full, in which case the thread wakes anyway.
         let _ = rustix::io::write(&self.wake, &1_u64.to_ne_bytes());
     }
 
-    fn run(&self, on_rival: &OnRival) {
+    fn run(&self, on_conflict: &ConflictHandler) {
         loop {
             let next = {
                 let state = self.lock();
@@ -235,65 +251,68 @@ impl Shared {
             };
             self.wait(next);
             for socket in [&self.arp, &self.neighbor] {
-                self.listen(socket, on_rival);
+                self.receive_frames(socket, on_conflict);
             }
             self.send_due();
         }
     }
 
     fn wait(&self, next: Option<Instant>) {
-        let left = next.map(|next| next.saturating_duration_since(Instant::now()));
-        let left = left.and_then(|left| Timespec::try_from(left).ok());
-        let mut all = [self.wake.as_fd(), self.arp.as_fd(), self.neighbor.as_fd()]
+        let remaining = next.map(|next| next.saturating_duration_since(Instant::now()));
+        let remaining = remaining.and_then(|remaining| Timespec::try_from(remaining).ok());
+        let mut poll_fds = [self.wake.as_fd(), self.arp.as_fd(), self.neighbor.as_fd()]
             .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
-        // A signal is as good as a wake-up.
-        let _ = poll(&mut all, left.as_ref());
+        // An interruption by a signal is treated as a wake-up.
+        let _ = poll(&mut poll_fds, remaining.as_ref());
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
     }
 
-    fn listen(&self, socket: &PacketSocket, on_rival: &OnRival) {
-        let mut buffer = [0; FRAME];
-        for _ in 0..BATCH {
+    fn receive_frames(&self, socket: &PacketSocket, on_conflict: &ConflictHandler) {
+        let mut buffer = [0; MAX_FRAME_LEN];
+        for _ in 0..MAX_FRAMES_PER_POLL {
             match socket.receive(&mut buffer) {
                 Ok(Some(frame)) => {
-                    if let Some(rival) =
-                        claim(frame).and_then(|claim| self.judge(claim, Instant::now()))
+                    if let Some(conflict) = parse_claim(frame)
+                        .and_then(|claim| self.handle_claim(claim, Instant::now()))
                     {
-                        on_rival(rival);
+                        on_conflict(conflict);
                     }
                 }
                 Ok(None) => return,
-                Err(why) => {
-                    // The interface went down or away; the socket works again when it is up.
-                    tracing::debug!(interface = self.name, "cannot listen: {why}");
-                    std::thread::sleep(AFTER_FAILURE);
+                Err(err) => {
+                    // The interface is down or was removed. The socket works again once the
+                    // interface is up.
+                    tracing::debug!(interface = self.name, "failed to receive a frame: {err}");
+                    std::thread::sleep(ERROR_BACKOFF);
                     return;
                 }
             }
         }
     }
 
-    /// Answers a rival; gives him when he is to be told of.
-    fn judge(&self, claim: Claim, now: Instant) -> Option<Rival> {
+    /// Handles a claim and schedules the defence of the address. Returns the conflict if it must be
+    /// reported.
+    fn handle_claim(&self, claim: Claim, now: Instant) -> Option<AddressConflict> {
         let mut state = self.lock();
-        if state.identity.own.contains(&claim.mac) || state.identity.mac == claim.mac {
+        if state.identity.local_macs.contains(&claim.mac) || state.identity.mac == claim.mac {
             return None;
         }
         let entry = state.entries.get_mut(&claim.ip)?;
         let announced = entry.schedule.is_some();
         if let Some(schedule) = &mut entry.schedule {
-            schedule.again(now);
+            schedule.restart_burst(now);
         }
-        entry.last = Some(claim.mac);
+        entry.last_claimant = Some(claim.mac);
         entry
-            .rivals
-            .retain(|_, told| now.duration_since(*told) < REPORT_AGAIN);
-        let tell = entry.rivals.len() < RIVALS && !entry.rivals.contains_key(&claim.mac);
-        if tell {
-            entry.rivals.insert(claim.mac, now);
+            .reported_conflicts
+            .retain(|_, reported_at| now.duration_since(*reported_at) < CONFLICT_REPORT_INTERVAL);
+        let should_report = entry.reported_conflicts.len() < MAX_TRACKED_CONFLICTS
+            && !entry.reported_conflicts.contains_key(&claim.mac);
+        if should_report {
+            entry.reported_conflicts.insert(claim.mac, now);
         }
-        self.heard.notify_all();
-        tell.then_some(Rival {
+        self.conflict_seen.notify_all();
+        should_report.then_some(AddressConflict {
             ip: claim.ip,
             mac: claim.mac,
             announced,
@@ -303,62 +322,64 @@ impl Shared {
     fn send_due(&self) {
         let now = Instant::now();
         let mut state = self.lock();
-        let due: Vec<(IpAddr, Due)> = state
+        let due: Vec<(IpAddr, DueAction)> = state
             .entries
             .iter_mut()
-            .filter_map(|(ip, entry)| Some((*ip, entry.schedule.as_mut()?.take(now))))
+            .filter_map(|(ip, entry)| Some((*ip, entry.schedule.as_mut()?.take_due(now))))
             .collect();
         for (ip, due) in due {
-            if due != Due::Nothing {
+            if due != DueAction::Nothing {
                 self.send(&mut state, ip, due, true);
             }
         }
     }
 
-    /// Sends what is due. What cannot be sent is lost: the schedule has more, and the interface is watched by others.
-    fn send(&self, state: &mut State, ip: IpAddr, due: Due, announce: bool) {
+    /// Sends the frames that are due. Failed sends are not retried, because the schedule repeats
+    /// them and the interface is monitored elsewhere.
+    fn send(&self, state: &mut State, ip: IpAddr, due: DueAction, announce: bool) {
         let identity = &state.identity;
-        let mut all = if announce {
-            frames(ip, identity.mac)
+        let mut outgoing = if announce {
+            announcement_frames(ip, identity.mac)
         } else {
             Vec::new()
         };
-        if due == Due::AnnounceAndAsk {
-            all.push(question(ip, identity.mac, identity.link_local));
+        if due == DueAction::AnnounceAndProbe {
+            outgoing.push(probe_frame(ip, identity.mac, identity.link_local));
         }
         let socket = if ip.is_ipv4() {
             &self.arp
         } else {
             &self.neighbor
         };
-        let outcome: io::Result<()> = all.iter().try_for_each(|frame| socket.send(frame));
-        if let Err(why) = &outcome
+        let outcome: io::Result<()> = outgoing.iter().try_for_each(|frame| socket.send(frame));
+        if let Err(err) = &outcome
             && !state.failing
         {
-            tracing::warn!(interface = self.name, "cannot announce {ip}: {why}");
+            tracing::warn!(interface = self.name, "failed to announce {ip}: {err}");
         }
         state.failing = outcome.is_err();
     }
 }
 
-/// What a socket is for.
+/// The protocol of a packet socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Arp,
-    /// IPv6; of what arrives, neighbour solicitations and advertisements.
+    /// IPv6. Only neighbour solicitations and advertisements are received.
     Neighbor,
 }
 
-/// One packet socket. What this node sends is not received.
+/// A packet socket. It does not receive the frames that this node sends.
 #[derive(Debug)]
 pub struct PacketSocket {
     fd: OwnedFd,
 }
 
 impl PacketSocket {
-    /// On `interface`. Needs CAP_NET_RAW.
+    /// Opens a socket on `interface`. Requires `CAP_NET_RAW`.
     pub fn open(interface: &Interface, kind: Kind) -> io::Result<PacketSocket> {
-        // Without a protocol nothing arrives before the filter is in place and the interface chosen.
+        // Create the socket without a protocol, so that it receives nothing until it is filtered
+        // and bound.
         let fd = rustix::net::socket_with(
             AddressFamily::PACKET,
             SocketType::RAW,
@@ -366,7 +387,7 @@ impl PacketSocket {
             None,
         )?;
         if kind == Kind::Neighbor {
-            socket2::SockRef::from(&fd).attach_filter(&neighbor_messages())?;
+            socket2::SockRef::from(&fd).attach_filter(&neighbor_discovery_filter())?;
         }
         bind(&fd, interface, kind)?;
         Ok(PacketSocket { fd })
@@ -378,12 +399,12 @@ impl PacketSocket {
         Ok(())
     }
 
-    /// The next frame, cut to the buffer; None when there is none now.
+    /// Returns the next frame, truncated to the buffer, or `None` if no frame is available.
     pub fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<Option<&'a [u8]>> {
         match rustix::net::recv(&self.fd, &mut *buffer, RecvFlags::empty()) {
             Ok((length, _)) => Ok(Some(&buffer[..length])),
             Err(Errno::AGAIN | Errno::INTR) => Ok(None),
-            Err(why) => Err(why.into()),
+            Err(err) => Err(err.into()),
         }
     }
 }
@@ -394,14 +415,15 @@ impl AsFd for PacketSocket {
     }
 }
 
-/// The binding belongs to the socket, not to the descriptor: `pnet_datalink` binds a second one and closes it.
+/// Binds the socket to the interface and protocol. `pnet_datalink` binds a duplicate of the
+/// descriptor and closes it, but the binding belongs to the socket and remains.
 fn bind(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Result<()> {
-    let second = fd.try_clone()?;
+    let duplicate = fd.try_clone()?;
     let protocol = match kind {
         Kind::Arp => 0x0806,
         Kind::Neighbor => 0x86dd,
     };
-    let place = NetworkInterface {
+    let target = NetworkInterface {
         name: interface.name.clone(),
         description: String::new(),
         index: interface.index,
@@ -412,19 +434,20 @@ fn bind(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Result<()> {
     let config = Config {
         channel_type: ChannelType::Layer3(protocol),
         promiscuous: false,
-        socket_fd: Some(second.into_raw_fd()),
+        socket_fd: Some(duplicate.into_raw_fd()),
         ..Config::default()
     };
-    match pnet_datalink::channel(&place, config)? {
+    match pnet_datalink::channel(&target, config)? {
         Channel::Ethernet(..) => Ok(()),
         _ => Err(io::Error::other("not an Ethernet channel")),
     }
 }
 
-/// In the kernel's filter language, offsets from the Ethernet header: next header ICMPv6, type 135 or 136.
-fn neighbor_messages() -> [SockFilter; 7] {
+/// Returns a classic BPF filter that accepts ICMPv6 types 135 and 136. Offsets are relative to the
+/// Ethernet header.
+fn neighbor_discovery_filter() -> [SockFilter; 7] {
     const LOAD_BYTE: u16 = 0x30;
-    const EQUAL: u16 = 0x15; // skips so many if so, so many if not
+    const EQUAL: u16 = 0x15; // Takes jump offsets for true and false.
     const RETURN: u16 = 0x06;
     [
         SockFilter::new(LOAD_BYTE, 0, 0, 20),
@@ -437,12 +460,13 @@ fn neighbor_messages() -> [SockFilter; 7] {
     ]
 }
 
-// When an address is announced. Pure: time is passed in.
+// The announcement schedule of an address. It does no I/O, and the time is passed in.
 //
-// Several times in the first two seconds, because frames get lost and switches learn; then now and then, for who was
-// away; and anew when somebody else said the address was his.
+// An address is announced several times in the first two seconds, because frames can be lost and
+// switches must learn it. It is then announced periodically, for hosts that missed the burst. The
+// burst restarts when another host claims the address.
 
-/// After the beginning of a burst.
+/// The announcement times, relative to the start of a burst.
 pub const BURST: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(50),
@@ -450,71 +474,74 @@ pub const BURST: [Duration; 5] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
 ];
-/// After the burst.
-pub const EVERY: Duration = Duration::from_secs(60);
-/// Between an announcement and a new burst: two nodes that both claim an address do not fill the network.
+/// The interval between announcements after the burst.
+pub const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// The minimum delay between an announcement and a new burst. It prevents two nodes that claim the
+/// same address from flooding the network.
 pub const DEFENCE_GAP: Duration = Duration::from_millis(50);
 
-/// The announcements of one address.
+/// The announcement schedule of one address.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     start: Instant,
-    /// Steps of the burst that are done.
-    done: usize,
+    /// The number of completed steps of the burst.
+    steps_done: usize,
     next: Instant,
     last: Option<Instant>,
 }
 
-/// What is to be done.
+/// The action that the schedule requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Due {
-    /// Not yet.
+pub enum DueAction {
+    /// No action is due yet.
     Nothing,
     Announce,
-    /// Announce, and ask whether somebody else has the address.
-    AnnounceAndAsk,
+    /// Announce the address, and probe for other hosts that have it.
+    AnnounceAndProbe,
 }
 
 impl Schedule {
-    /// The first burst begins at `now`.
+    /// Creates a schedule whose first burst starts at `now`.
     pub fn new(now: Instant) -> Schedule {
         Schedule {
             start: now,
-            done: 0,
+            steps_done: 0,
             next: now,
             last: None,
         }
     }
 
-    /// When something is due.
+    /// Returns the time at which the next action is due.
     pub fn next(&self) -> Instant {
         self.next
     }
 
-    /// What is due at `now`; it counts as done. What was missed is not made up for.
-    pub fn take(&mut self, now: Instant) -> Due {
+    /// Returns the action that is due at `now` and advances the schedule. Missed announcements are
+    /// skipped.
+    pub fn take_due(&mut self, now: Instant) -> DueAction {
         if now < self.next {
-            return Due::Nothing;
+            return DueAction::Nothing;
         }
-        while self.done < BURST.len() && self.start + BURST[self.done] <= now {
-            self.done += 1;
+        while self.steps_done < BURST.len() && self.start + BURST[self.steps_done] <= now {
+            self.steps_done += 1;
         }
         self.last = Some(now);
         self.next = BURST
-            .get(self.done)
-            .map_or(now + EVERY, |step| self.start + *step);
-        // The end of a burst: who was busy at its beginning answers now.
-        if self.done < BURST.len() {
-            Due::Announce
+            .get(self.steps_done)
+            .map_or(now + REFRESH_INTERVAL, |step| self.start + *step);
+        // Probe at the end of a burst, to detect a host that was too busy to respond at its start.
+        if self.steps_done < BURST.len() {
+            DueAction::Announce
         } else {
-            Due::AnnounceAndAsk
+            DueAction::AnnounceAndProbe
         }
     }
 
-    /// A rival was seen: from the beginning, at once or [`DEFENCE_GAP`] after the last announcement.
-    pub fn again(&mut self, now: Instant) {
+    /// Restarts the burst after a conflict, no earlier than [`DEFENCE_GAP`] after the last
+    /// announcement.
+    pub fn restart_burst(&mut self, now: Instant) {
         self.start = self.last.map_or(now, |last| now.max(last + DEFENCE_GAP));
-        self.done = 0;
+        self.steps_done = 0;
         self.next = self.start;
     }
 }
@@ -527,44 +554,53 @@ mod tests {
         Duration::from_millis(value)
     }
 
-    /// Whoever looks every millisecond sees these.
-    fn play(schedule: &mut Schedule, from: Instant, until: Duration) -> Vec<(u64, Due)> {
-        let all = (0..until.as_millis() as u64).map(|at| (at, schedule.take(from + ms(at))));
-        all.filter(|(_, due)| *due != Due::Nothing).collect()
+    /// Polls the schedule every millisecond and returns the actions with their times.
+    fn poll_schedule(
+        schedule: &mut Schedule,
+        from: Instant,
+        until: Duration,
+    ) -> Vec<(u64, DueAction)> {
+        let polled = (0..until.as_millis() as u64).map(|at| (at, schedule.take_due(from + ms(at))));
+        polled
+            .filter(|(_, due)| *due != DueAction::Nothing)
+            .collect()
     }
 
     #[test]
-    fn a_burst_and_then_every_minute() {
+    fn announces_in_burst_then_every_minute() {
         let start = Instant::now();
-        let seen = play(&mut Schedule::new(start), start, ms(123_000));
+        let seen = poll_schedule(&mut Schedule::new(start), start, ms(123_000));
         let times: Vec<u64> = seen.iter().map(|(at, _)| *at).collect();
         assert_eq!(times, [0, 50, 200, 1000, 2000, 62_000, 122_000]);
-        let asks: Vec<u64> = seen
+        let probes: Vec<u64> = seen
             .iter()
-            .filter(|(_, due)| *due == Due::AnnounceAndAsk)
+            .filter(|(_, due)| *due == DueAction::AnnounceAndProbe)
             .map(|(at, _)| *at)
             .collect();
-        assert_eq!(asks, [2000, 62_000, 122_000]);
+        assert_eq!(probes, [2000, 62_000, 122_000]);
     }
 
     #[test]
-    fn what_was_missed_is_sent_once() {
+    fn missed_announcements_are_sent_once() {
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
-        assert_eq!(schedule.take(start + ms(1500)), Due::Announce);
+        assert_eq!(schedule.take_due(start + ms(1500)), DueAction::Announce);
         assert_eq!(schedule.next(), start + ms(2000));
-        assert_eq!(schedule.take(start + ms(90_000)), Due::AnnounceAndAsk);
+        assert_eq!(
+            schedule.take_due(start + ms(90_000)),
+            DueAction::AnnounceAndProbe
+        );
         assert_eq!(schedule.next(), start + ms(150_000));
     }
 
     #[test]
-    fn a_rival_begins_a_new_burst() {
+    fn conflict_restarts_burst() {
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
-        play(&mut schedule, start, ms(10_000));
+        poll_schedule(&mut schedule, start, ms(10_000));
         let seen = start + ms(10_000);
-        schedule.again(seen);
-        let times: Vec<u64> = play(&mut schedule, seen, ms(5000))
+        schedule.restart_burst(seen);
+        let times: Vec<u64> = poll_schedule(&mut schedule, seen, ms(5000))
             .iter()
             .map(|(at, _)| *at)
             .collect();
@@ -572,14 +608,14 @@ mod tests {
     }
 
     #[test]
-    fn many_rivals_do_not_make_a_storm() {
+    fn repeated_conflicts_are_rate_limited() {
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
         let mut sent = 0;
         for at in 0..1000 {
             let now = start + ms(at);
-            schedule.again(now);
-            sent += u64::from(schedule.take(now) != Due::Nothing);
+            schedule.restart_burst(now);
+            sent += u64::from(schedule.take_due(now) != DueAction::Nothing);
         }
         assert_eq!(sent, 1000 / DEFENCE_GAP.as_millis() as u64);
     }

@@ -1,13 +1,14 @@
-//! Loading rules by the program `nft`: whole or not at all, in bounded time.
+//! Loads the farm's rules with `nft`, atomically and with a timeout.
 //!
-//! The filter in a thread of its own: `nft` may be slow on a busy host, and a server that says nothing meanwhile is
-//! taken for lost. What others do to the rules and addresses is mended here, without asking anybody.
+//! Loading runs in a dedicated thread, because `nft` can be slow on a busy host and a server that
+//! sends no heartbeats meanwhile would be considered lost. The same thread automatically restores
+//! rules and addresses that other programs have changed.
 
-use super::beat::BeatError;
-use super::host::{self, HostError, Seen};
+use super::heartbeat::HeartbeatError;
+use super::host::{self, HostError, HostEvent};
 use super::limits;
 use super::plan::Plan;
-use super::rules::{self, Local, Rules};
+use super::rules::{self, LocalAddress, Ruleset};
 use super::settings::{Settings, SettingsError};
 use super::share::{Member, Members};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,55 +18,56 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// What failed, and what to do about it.
+/// An error from running `nft`. The message includes a hint where there is one.
 #[derive(Debug, thiserror::Error)]
 pub enum FilterError {
-    /// There is no such program.
+    /// The program was not found.
     #[error(
-        "the farm's filter needs the program {0}, which is not there: install nftables (apt install nftables)"
+        "the farm's packet filter requires {0}, which was not found: install nftables (apt install nftables)"
     )]
-    NoNft(String),
-    /// It could not be run.
-    #[error("{program} cannot be run: {why}")]
-    Start { program: String, why: io::Error },
-    /// It does not know the words of the rules.
+    NftNotFound(String),
+    /// The program could not be run.
+    #[error("failed to run {program}: {err}")]
+    Start { program: String, err: io::Error },
+    /// This version of `nft` does not support the syntax of the rules.
     #[error(
-        "{version} does not understand the farm's rules: install nftables 1.0.6 or newer. It says: {said}"
+        "{version} does not support the farm's rules: install nftables 1.0.6 or newer. nft reported: {stderr}"
     )]
     TooOld {
-        /// What it says of itself.
+        /// The output of `nft --version`.
         version: String,
-        /// Its error.
-        said: String,
+        /// The error output of `nft`.
+        stderr: String,
     },
     #[error(
-        "the kernel refuses the farm's rules: it needs nf_tables with netdev, jhash, dup and fwd (nft_hash, nft_fwd_netdev, nft_dup_netdev) and root's rights. nft says: {0}"
+        "the kernel rejected the farm's rules: they require root privileges and nf_tables with netdev, jhash, dup and fwd (nft_hash, nft_fwd_netdev, nft_dup_netdev). nft reported: {0}"
     )]
     Kernel(String),
-    /// It did not end.
-    #[error("nft did not end within {0:?} and was stopped; the rules are as they were")]
-    Slow(Duration),
+    /// The program timed out.
+    #[error("nft timed out after {0:?} and was killed; the rules are unchanged")]
+    Timeout(Duration),
 }
 
-/// The filter of one module on this host.
+/// The packet filter of one module on this host.
 #[derive(Debug)]
 pub struct Filter {
     nft: String,
     table: String,
-    /// Chains that are in the kernel.
+    /// The chains that are currently loaded.
     chains: BTreeSet<String>,
-    /// Processes of the last changes of ours, which the kernel tells of as of all others.
-    own: VecDeque<u32>,
+    /// The PIDs of the most recent `nft` runs of this filter. The kernel reports their changes like
+    /// any others.
+    recent_pids: VecDeque<u32>,
 }
 
 impl Filter {
-    /// Nothing is loaded yet.
+    /// Creates a filter without loading any rules.
     pub fn new(nft: &str, module: &str) -> Filter {
         Filter {
             nft: nft.to_owned(),
-            table: rules::table(module),
+            table: rules::table_name(module),
             chains: BTreeSet::new(),
-            own: VecDeque::new(),
+            recent_pids: VecDeque::new(),
         }
     }
 
@@ -73,87 +75,106 @@ impl Filter {
         &self.table
     }
 
-    /// Was a change made by this process one of ours?
-    pub fn is_own(&self, process: u32) -> bool {
-        self.own.contains(&process)
+    /// Returns true if `process` is one of this filter's recent `nft` runs.
+    pub fn is_local_change(&self, process: u32) -> bool {
+        self.recent_pids.contains(&process)
     }
 
-    /// Chains that are loaded: the next rules must remove those that they do not have.
+    /// Returns the loaded chains. The next ruleset must delete those that it does not contain.
     pub fn chains(&self) -> &BTreeSet<String> {
         &self.chains
     }
 
-    /// Replaces the rules. After an error the old ones are in force.
-    pub fn load(&mut self, rules: Rules) -> Result<(), FilterError> {
-        self.change(&rules.text)?;
+    /// Replaces the rules atomically. After an error, the previous rules remain in effect.
+    pub fn load(&mut self, rules: Ruleset) -> Result<(), FilterError> {
+        self.apply_script(&rules.text)?;
         self.chains = rules.chains;
         Ok(())
     }
 
-    /// Changes what is in sets: [`rules::lease`].
+    /// Updates set elements. See [`rules::arp_lease_script`].
     pub fn renew(&mut self, text: &str) -> Result<(), FilterError> {
-        self.change(text)
+        self.apply_script(text)
     }
 
-    fn change(&mut self, text: &str) -> Result<(), FilterError> {
-        let own = &mut self.own;
-        run_as(&self.nft, &["-f", "-"], text, limits::NFT, |process| {
-            own.push_front(process);
-            own.truncate(limits::OWN_CHANGES);
-        })
+    fn apply_script(&mut self, text: &str) -> Result<(), FilterError> {
+        let recent_pids = &mut self.recent_pids;
+        run_nft_with(
+            &self.nft,
+            &["-f", "-"],
+            text,
+            limits::NFT_TIMEOUT,
+            |process| {
+                recent_pids.push_front(process);
+                recent_pids.truncate(limits::RECENT_NFT_PIDS);
+            },
+        )
         .map(drop)
     }
 
-    /// Removes everything of the module, also what a dead daemon has left. Nothing there is no error.
+    /// Removes all tables of the module, including those left by a crashed daemon. Succeeds if
+    /// there are none.
     pub fn remove(&mut self) -> Result<(), FilterError> {
-        run(
+        run_nft(
             &self.nft,
             &["-f", "-"],
-            &rules::removal(&self.table),
-            limits::NFT,
+            &rules::removal_script(&self.table),
+            limits::NFT_TIMEOUT,
         )?;
         self.chains.clear();
         Ok(())
     }
 }
 
-/// Removes the tables of modules that are not among `keep`: those of a dead daemon, or of a module that is gone.
-/// Gives the names of the tables that were removed. For the start of a daemon: it may take seconds.
+/// Removes the tables of all modules that are not in `keep`, and returns their names. Such tables
+/// were left by a crashed daemon or belong to a deleted module. This can take seconds, so call it
+/// only at daemon startup.
 ///
 /// # Errors
-/// `nft` is missing, refuses, or does not end in time.
+/// Fails if `nft` is missing, fails or times out.
 pub fn remove_stale(nft: &str, keep: &[&str]) -> Result<Vec<String>, FilterError> {
-    let kept: BTreeSet<String> = keep.iter().map(|module| rules::table(module)).collect();
-    let listed = run(nft, &["list", "tables"], "", limits::NFT_LIST)?;
+    let kept: BTreeSet<String> = keep
+        .iter()
+        .map(|module| rules::table_name(module))
+        .collect();
+    let listed = run_nft(nft, &["list", "tables"], "", limits::NFT_LIST_TIMEOUT)?;
     let stale: BTreeSet<String> = listed
         .lines()
         .filter_map(|line| line.split_whitespace().nth(2))
-        .filter(|name| name.starts_with(rules::PREFIX) && !kept.contains(*name))
+        .filter(|name| name.starts_with(rules::TABLE_PREFIX) && !kept.contains(*name))
         .map(str::to_owned)
         .collect();
     if !stale.is_empty() {
-        let text: String = stale.iter().map(|table| rules::removal(table)).collect();
-        run(nft, &["-f", "-"], &text, limits::NFT)?;
+        let text: String = stale
+            .iter()
+            .map(|table| rules::removal_script(table))
+            .collect();
+        run_nft(nft, &["-f", "-"], &text, limits::NFT_TIMEOUT)?;
     }
     Ok(stale.into_iter().collect())
 }
 
-/// Gives what it wrote.
-fn run(nft: &str, args: &[&str], input: &str, patience: Duration) -> Result<String, FilterError> {
-    run_as(nft, args, input, patience, |_| {})
-}
-
-/// Tells the number of the process before it can do anything.
-fn run_as(
+/// Runs `nft` with `input` on stdin and returns its stdout.
+fn run_nft(
     nft: &str,
     args: &[&str],
     input: &str,
-    patience: Duration,
-    tell: impl FnOnce(u32),
+    timeout: Duration,
 ) -> Result<String, FilterError> {
-    let start = |why: io::Error| FilterError::Start {
+    run_nft_with(nft, args, input, timeout, |_| {})
+}
+
+/// Like [`run_nft`], but passes the PID to `on_spawn` before the process receives any input.
+fn run_nft_with(
+    nft: &str,
+    args: &[&str],
+    input: &str,
+    timeout: Duration,
+    on_spawn: impl FnOnce(u32),
+) -> Result<String, FilterError> {
+    let start_error = |cause: io::Error| FilterError::Start {
         program: nft.to_owned(),
-        why,
+        err: cause,
     };
     let mut command = Command::new(nft);
     command
@@ -161,42 +182,42 @@ fn run_as(
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|why| match why.kind() {
-        io::ErrorKind::NotFound => FilterError::NoNft(nft.to_owned()),
-        _ => start(why),
+    let mut child = command.spawn().map_err(|cause| match cause.kind() {
+        io::ErrorKind::NotFound => FilterError::NftNotFound(nft.to_owned()),
+        _ => start_error(cause),
     })?;
-    tell(child.id());
+    on_spawn(child.id());
     let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let (Some(mut to), Some(out), Some(err)) = pipes else {
-        return Err(start(io::ErrorKind::BrokenPipe.into()));
+    let (Some(mut stdin_pipe), Some(out), Some(err)) = pipes else {
+        return Err(start_error(io::ErrorKind::BrokenPipe.into()));
     };
     std::thread::scope(|scope| {
-        // A failed write is told by what nft says of it.
-        scope.spawn(move || drop(to.write_all(input.as_bytes())));
-        let out = scope.spawn(move || read(out));
-        let err = scope.spawn(move || read(err));
-        let ended = wait(&mut child, patience).map_err(start);
+        // If the write fails, nft's own error output explains the cause.
+        scope.spawn(move || drop(stdin_pipe.write_all(input.as_bytes())));
+        let out = scope.spawn(move || read_to_string_lossy(out));
+        let err = scope.spawn(move || read_to_string_lossy(err));
+        let exit_status = wait_with_timeout(&mut child, timeout).map_err(start_error);
         let text =
             |thread: std::thread::ScopedJoinHandle<'_, String>| thread.join().unwrap_or_default();
         let (out, err) = (text(out), text(err));
-        match ended? {
+        match exit_status? {
             Some(status) if status.success() => Ok(out),
-            Some(_) => Err(named(nft, &err)),
-            None => Err(FilterError::Slow(patience)),
+            Some(_) => Err(classify_error(nft, &err)),
+            None => Err(FilterError::Timeout(timeout)),
         }
     })
 }
 
-fn read(mut pipe: impl io::Read) -> String {
+fn read_to_string_lossy(mut pipe: impl io::Read) -> String {
     let mut bytes = Vec::new();
     let _ = pipe.read_to_end(&mut bytes);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// None: it was stopped.
-fn wait(child: &mut Child, patience: Duration) -> io::Result<Option<ExitStatus>> {
-    let deadline = Instant::now() + patience;
-    let mut nap = Duration::from_millis(1);
+/// Waits for the child to exit. After `timeout`, kills it and returns `None`.
+fn wait_with_timeout(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+    let deadline = Instant::now() + timeout;
+    let mut poll_interval = Duration::from_millis(1);
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
@@ -206,19 +227,24 @@ fn wait(child: &mut Child, patience: Duration) -> io::Result<Option<ExitStatus>>
             child.wait()?;
             return Ok(None);
         }
-        std::thread::sleep(nap);
-        nap = (nap * 2).min(Duration::from_millis(10));
+        std::thread::sleep(poll_interval);
+        poll_interval = (poll_interval * 2).min(Duration::from_millis(10));
     }
 }
 
-/// nft names a word that it does not know by its place; whatever else goes wrong, the kernel said no.
-fn named(nft: &str, said: &str) -> FilterError {
-    let said: String = said.trim().chars().take(limits::NFT_ERROR).collect();
-    let old = ["syntax error", "unknown", "unsupported", "Could not parse"]
+/// Classifies the error output of `nft`. A parse error means that `nft` is too old. Any other error
+/// is attributed to the kernel.
+fn classify_error(nft: &str, stderr: &str) -> FilterError {
+    let stderr: String = stderr
+        .trim()
+        .chars()
+        .take(limits::MAX_NFT_ERROR_LEN)
+        .collect();
+    let is_parse_error = ["syntax error", "unknown", "unsupported", "Could not parse"]
         .iter()
-        .any(|word| said.contains(word));
-    if !old {
-        return FilterError::Kernel(said);
+        .any(|pattern| stderr.contains(pattern));
+    if !is_parse_error {
+        return FilterError::Kernel(stderr);
     }
     let version = Command::new(nft)
         .arg("--version")
@@ -233,196 +259,200 @@ fn named(nft: &str, said: &str) -> FilterError {
         } else {
             version
         },
-        said,
+        stderr,
     }
 }
 
-/// What failed.
+/// An error from starting or running a farm.
 #[derive(Debug, thiserror::Error)]
 pub enum FarmError {
-    /// The configuration.
+    /// The configuration is invalid.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// A name that is not in it.
-    #[error("the farm {module} has no server {name}: its servers are {servers}")]
-    NoServer {
+    /// The server is not in the configuration.
+    #[error("farm {module} has no server named {name}; its servers are {servers}")]
+    UnknownServer {
         module: String,
         name: String,
-        /// Those that it has.
+        /// The names of the configured servers.
         servers: String,
     },
     #[error(transparent)]
     Filter(#[from] FilterError),
-    /// Interfaces and addresses.
+    /// An operation on an interface or address failed.
     #[error(transparent)]
     Host(#[from] HostError),
-    /// The thread that loads rules.
-    #[error("no thread for the farm's filter: {0}")]
+    /// The thread that loads the rules could not be started.
+    #[error("failed to start the farm's packet filter thread: {0}")]
     Thread(std::io::Error),
     #[error(transparent)]
-    Beat(#[from] BeatError),
+    Beat(#[from] HeartbeatError),
 }
 
 enum Job {
     Load(Plan),
     Renew,
-    Seen(Seen),
-    End,
+    HostChanged(HostEvent),
+    Stop,
 }
 
-/// What came of a job.
+/// The result of a job in the filter thread.
 #[derive(Debug)]
-pub enum Done {
-    /// Rules were loaded, or not.
+pub enum JobResult {
+    /// The result of loading the rules of a plan.
     Loaded(Plan, Result<(), FilterError>),
-    /// ARP may be answered for some more time. Where it may not, the rules are gone, which is told as such.
+    /// The lease for responding to ARP was renewed. If renewal failed, the rules are missing, which
+    /// is reported separately as `Repaired`.
     Renewed,
-    /// Somebody had removed or changed what is ours: it was put back, or not yet. An error is told once.
-    Mended(Result<(), FarmError>),
+    /// The result of restoring rules or addresses that another program removed or changed. A
+    /// repeated error is reported only once.
+    Repaired(Result<(), FarmError>),
 }
 
-/// At most one job of each kind is under way.
+/// A handle to the filter thread. At most one job of each kind is in flight.
 #[derive(Debug)]
 pub struct Loader {
     jobs: Sender<Job>,
-    done: Receiver<Done>,
+    results: Receiver<JobResult>,
     thread: JoinHandle<Filter>,
     loading: bool,
     renewing: bool,
 }
 
 impl Loader {
-    /// Takes over `filter`. The thread lives in the network namespace of the one that calls this.
+    /// Starts the filter thread, which takes ownership of `filter`. It runs in the caller's network
+    /// namespace.
     pub fn start(
         filter: Filter,
         settings: Settings,
-        locals: Vec<Local>,
+        locals: Vec<LocalAddress>,
     ) -> std::io::Result<Loader> {
         let (jobs, inbox) = channel();
-        let (outbox, done) = channel();
-        // It lives in this namespace as well, and ends soon after the other one.
-        let (seen, table) = (jobs.clone(), filter.table().to_owned());
-        let tell = move |what| seen.send(Job::Seen(what)).is_ok();
+        let (outbox, results) = channel();
+        // The watcher runs in the same namespace, and exits soon after the filter thread.
+        let (job_sender, table) = (jobs.clone(), filter.table().to_owned());
+        let on_event = move |event| job_sender.send(Job::HostChanged(event)).is_ok();
         std::thread::Builder::new()
             .name("farm-watch".into())
-            .spawn(move || host::watch(&table, tell))?;
+            .spawn(move || host::watch(&table, on_event))?;
         let name = "farm-filter".to_owned();
         let thread = std::thread::Builder::new()
             .name(name)
-            .spawn(move || work(filter, &settings, &locals, &inbox, &outbox))?;
+            .spawn(move || run_worker(filter, &settings, &locals, &inbox, &outbox))?;
         Ok(Loader {
             jobs,
-            done,
+            results,
             thread,
             loading: false,
             renewing: false,
         })
     }
 
-    /// Begins to load the rules of `plan`; not while others are being loaded.
+    /// Starts loading the rules of `plan`. Does nothing while another load is in progress.
     pub fn load(&mut self, plan: Plan) {
         if !self.loading {
             self.loading = self.jobs.send(Job::Load(plan)).is_ok();
         }
     }
 
-    /// Lets ARP be answered for some more time.
+    /// Renews the lease for responding to ARP.
     pub fn renew(&mut self) {
         if !self.renewing {
             self.renewing = self.jobs.send(Job::Renew).is_ok();
         }
     }
 
-    /// The next result. While rules are being loaded it is waited for, but not for long.
-    pub fn take(&mut self) -> Option<Done> {
-        let done = if self.loading {
-            self.done.recv_timeout(limits::LOAD_WAIT).ok()
+    /// Returns the next result, if any. While rules are being loaded, waits briefly for it.
+    pub fn next_result(&mut self) -> Option<JobResult> {
+        let results = if self.loading {
+            self.results.recv_timeout(limits::LOAD_WAIT).ok()
         } else {
-            self.done.try_recv().ok()
+            self.results.try_recv().ok()
         };
-        match &done {
-            Some(Done::Loaded(..)) => self.loading = false,
-            Some(Done::Renewed) => self.renewing = false,
-            Some(Done::Mended(_)) | None => {}
+        match &results {
+            Some(JobResult::Loaded(..)) => self.loading = false,
+            Some(JobResult::Renewed) => self.renewing = false,
+            Some(JobResult::Repaired(_)) | None => {}
         }
-        done
+        results
     }
 
-    /// Waits for what is under way, and gives the filter back; none when its thread panicked.
+    /// Waits for pending jobs and returns the filter, or `None` if the thread panicked.
     pub fn stop(self) -> Option<Filter> {
-        // Who is gone has ended already.
-        let _ = self.jobs.send(Job::End);
+        // A send error means that the thread has already exited.
+        let _ = self.jobs.send(Job::Stop);
         self.thread.join().ok()
     }
 }
 
-fn work(
+fn run_worker(
     filter: Filter,
     settings: &Settings,
-    locals: &[Local],
+    locals: &[LocalAddress],
     inbox: &Receiver<Job>,
-    outbox: &Sender<Done>,
+    outbox: &Sender<JobResult>,
 ) -> Filter {
-    let mut desk = Desk {
+    let mut worker = FilterWorker {
         filter,
         settings,
         locals,
-        noted: BTreeMap::new(),
+        tracked_runs: BTreeMap::new(),
         plan: None,
-        broken: None,
-        mended: None,
+        repair_error: None,
+        last_repair: None,
     };
     loop {
-        let job = match desk.broken {
-            Some(_) => inbox.recv_timeout(limits::RETRY),
+        let job = match worker.repair_error {
+            Some(_) => inbox.recv_timeout(limits::RETRY_DELAY),
             None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         let done = match job {
-            Ok(Job::Load(plan)) => Some(desk.load(plan)),
+            Ok(Job::Load(plan)) => Some(worker.load(plan)),
             Ok(Job::Renew) => {
-                let mended = desk
+                let repaired = worker
                     .filter
-                    .renew(&rules::lease(settings))
+                    .renew(&rules::arp_lease_script(settings))
                     .err()
-                    .and_then(|_| desk.mend());
-                if outbox.send(Done::Renewed).is_err() {
+                    .and_then(|_| worker.repair());
+                if outbox.send(JobResult::Renewed).is_err() {
                     break;
                 }
-                mended
+                repaired
             }
-            Ok(Job::Seen(seen)) => desk.look(&seen),
-            Err(RecvTimeoutError::Timeout) => desk.mend(),
-            Ok(Job::End) | Err(RecvTimeoutError::Disconnected) => break,
+            Ok(Job::HostChanged(event)) => worker.handle_host_event(&event),
+            Err(RecvTimeoutError::Timeout) => worker.repair(),
+            Ok(Job::Stop) | Err(RecvTimeoutError::Disconnected) => break,
         };
         if done.is_some_and(|done| outbox.send(done).is_err()) {
             break;
         }
     }
-    desk.filter
+    worker.filter
 }
 
-/// What the thread knows.
-struct Desk<'a> {
+/// The state of the filter thread.
+struct FilterWorker<'a> {
     filter: Filter,
     settings: &'a Settings,
-    locals: &'a [Local],
-    /// By server: when the run began whose connections are noted.
-    noted: BTreeMap<Member, u64>,
-    /// Whose rules are in force; none: the closed ones.
+    locals: &'a [LocalAddress],
+    /// For each server, the join epoch of the run whose connections are being tracked.
+    tracked_runs: BTreeMap<Member, u64>,
+    /// The plan whose rules are loaded, or `None` while the rules that block all traffic are
+    /// loaded.
     plan: Option<Plan>,
-    /// What could not be put back yet, in the words that were told.
-    broken: Option<String>,
-    /// When something was put back last.
-    mended: Option<Instant>,
+    /// The last reported error of a repair that is still outstanding.
+    repair_error: Option<String>,
+    /// The time of the last repair.
+    last_repair: Option<Instant>,
 }
 
-impl Desk<'_> {
-    fn load(&mut self, plan: Plan) -> Done {
+impl FilterWorker<'_> {
+    fn load(&mut self, plan: Plan) -> JobResult {
         let other_run = |(member, joined): (&Member, &u64)| {
-            (self.noted.get(member) != Some(joined)).then_some(*member)
+            (self.tracked_runs.get(member) != Some(joined)).then_some(*member)
         };
         let fresh = plan.joined.iter().filter_map(other_run).collect();
-        let loaded = self.filter.load(rules::rules(
+        let loaded = self.filter.load(rules::build_ruleset(
             self.settings,
             self.locals,
             &plan,
@@ -430,53 +460,65 @@ impl Desk<'_> {
             self.filter.chains(),
         ));
         if loaded.is_ok() {
-            self.noted.extend(&plan.joined);
+            self.tracked_runs.extend(&plan.joined);
             self.plan = Some(plan.clone());
         }
-        Done::Loaded(plan, loaded)
+        JobResult::Loaded(plan, loaded)
     }
 
-    fn look(&mut self, seen: &Seen) -> Option<Done> {
-        let is_whole = match seen {
-            Seen::Rules(by) => by.iter().all(|process| self.filter.is_own(*process)),
-            Seen::Places => self.locals.iter().all(host::is_there),
-            Seen::Nothing => self.locals.iter().all(host::is_there) && self.has_rules(),
+    fn handle_host_event(&mut self, event: &HostEvent) -> Option<JobResult> {
+        let is_intact = match event {
+            HostEvent::RulesChanged(pids) => pids
+                .iter()
+                .all(|process| self.filter.is_local_change(*process)),
+            HostEvent::AddressesChanged => self.locals.iter().all(host::is_assigned),
+            HostEvent::Tick => self.locals.iter().all(host::is_assigned) && self.has_rules(),
         };
-        let is_again = self
-            .mended
-            .is_some_and(|mended| mended.elapsed() < limits::RETRY);
-        if !is_whole && is_again {
-            // Who removes them always is not followed at his pace.
-            self.broken.get_or_insert_default();
+        let repaired_recently = self
+            .last_repair
+            .is_some_and(|repaired| repaired.elapsed() < limits::RETRY_DELAY);
+        if !is_intact && repaired_recently {
+            // Defer the repair, to limit the rate if another program keeps removing the rules.
+            self.repair_error.get_or_insert_default();
         }
-        if is_whole || is_again {
+        if is_intact || repaired_recently {
             None
         } else {
-            self.mend()
+            self.repair()
         }
     }
 
-    /// Listing the rules would read all noted connections. Whoever answers ARP touches them all the time anyway.
+    /// Returns true if the rules are still loaded. It probes a set, because listing the rules would
+    /// read all tracked connections. The server that responds to ARP needs no probe, since it
+    /// renews its lease constantly.
     fn has_rules(&mut self) -> bool {
-        self.plan.as_ref().is_none_or(|plan| plan.arp)
-            || self.filter.renew(&rules::touch(self.settings)).is_ok()
+        self.plan.as_ref().is_none_or(|plan| plan.answers_arp)
+            || self
+                .filter
+                .renew(&rules::presence_check_script(self.settings))
+                .is_ok()
     }
 
-    /// The same rules again: connections that are still noted stay so. Rules first: an address without them is answered by everybody.
-    fn mend(&mut self) -> Option<Done> {
-        self.mended = Some(Instant::now());
+    /// Reloads the current rules and restores missing addresses. Connections that are still tracked
+    /// remain so. The rules are restored first, because without them every server would respond for
+    /// the address.
+    fn repair(&mut self) -> Option<JobResult> {
+        self.last_repair = Some(Instant::now());
         let none = BTreeSet::new();
         let same = match &self.plan {
-            Some(plan) => rules::rules(self.settings, self.locals, plan, Members::NONE, &none),
-            None => rules::closed(self.settings, self.locals),
+            Some(plan) => {
+                rules::build_ruleset(self.settings, self.locals, plan, Members::NONE, &none)
+            }
+            None => rules::closed_ruleset(self.settings, self.locals),
         };
-        let mended = self.filter.load(same).map_err(FarmError::from);
-        let mut missing = self.locals.iter().filter(|local| !host::is_there(local));
-        let mended = mended.and_then(|()| missing.try_for_each(host::add).map_err(FarmError::from));
-        let broken = mended.as_ref().err().map(ToString::to_string);
-        let is_news = broken.is_none() || broken != self.broken;
-        self.broken = broken;
-        is_news.then_some(Done::Mended(mended))
+        let repaired = self.filter.load(same).map_err(FarmError::from);
+        let mut missing = self.locals.iter().filter(|local| !host::is_assigned(local));
+        let repaired =
+            repaired.and_then(|()| missing.try_for_each(host::add).map_err(FarmError::from));
+        let repair_error = repaired.as_ref().err().map(ToString::to_string);
+        let should_report = repair_error.is_none() || repair_error != self.repair_error;
+        self.repair_error = repair_error;
+        should_report.then_some(JobResult::Repaired(repaired))
     }
 }
 
@@ -485,8 +527,8 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    /// A program that takes the place of nft.
-    fn instead(script: &str) -> (tempfile::TempDir, String) {
+    /// Creates a script that replaces `nft`.
+    fn fake_nft(script: &str) -> (tempfile::TempDir, String) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nft");
         std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -496,45 +538,45 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_nft_says_what_to_install() {
-        let why = Filter::new("/nowhere/nft", "web")
+    fn missing_nft_error_names_package() {
+        let err = Filter::new("/nowhere/nft", "web")
             .remove()
             .unwrap_err()
             .to_string();
         assert!(
-            why.contains("/nowhere/nft") && why.contains("apt install nftables"),
-            "{why}"
+            err.contains("/nowhere/nft") && err.contains("apt install nftables"),
+            "{err}"
         );
     }
 
     #[test]
-    fn an_old_nft_is_named_with_its_version() {
-        let (_dir, nft) = instead(
+    fn outdated_nft_error_includes_version() {
+        let (_dir, nft) = fake_nft(
             "[ \"$1\" = --version ] && echo 'nftables v0.8.1 (Joe)' && exit 0\necho '/dev/stdin:3: Error: syntax error, unexpected jhash' >&2; exit 1",
         );
-        let why = Filter::new(&nft, "web").remove().unwrap_err().to_string();
+        let err = Filter::new(&nft, "web").remove().unwrap_err().to_string();
         assert!(
-            why.contains("nftables v0.8.1 (Joe)") && why.contains("1.0.6 or newer"),
-            "{why}"
+            err.contains("nftables v0.8.1 (Joe)") && err.contains("1.0.6 or newer"),
+            "{err}"
         );
     }
 
     #[test]
-    fn a_kernel_without_support_is_named() {
-        let (_dir, nft) = instead(
+    fn unsupported_kernel_is_reported() {
+        let (_dir, nft) = fake_nft(
             "cat >/dev/null; echo 'Error: Could not process rule: Operation not supported' >&2; exit 1",
         );
-        let why = Filter::new(&nft, "web").remove().unwrap_err();
+        let err = Filter::new(&nft, "web").remove().unwrap_err();
         assert!(
-            matches!(&why, FilterError::Kernel(said) if said.contains("Operation not supported")),
-            "{why}"
+            matches!(&err, FilterError::Kernel(stderr) if stderr.contains("Operation not supported")),
+            "{err}"
         );
     }
 
     #[test]
-    fn only_tables_of_dead_farms_are_stale() {
+    fn remove_stale_keeps_active_and_foreign_tables() {
         let list = "table inet firewall\ntable netdev understudy_farm_old\ntable arp understudy_farm_old\ntable netdev understudy_farm_web";
-        let (dir, nft) = instead(&format!(
+        let (dir, nft) = fake_nft(&format!(
             "[ \"$1\" = list ] && echo '{list}' && exit 0\ncat > $(dirname $0)/loaded"
         ));
         assert_eq!(

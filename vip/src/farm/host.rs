@@ -1,10 +1,12 @@
-//! This host's part: finding interfaces, putting the farm's addresses there, sending announcements when they are due.
+//! Host networking for a farm: finding interfaces, adding the virtual addresses, announcing them
+//! and monitoring changes.
 //!
-//! The address is put on with a prefix of its own length and, for IPv6, as one that is not preferred: the host
-//! never chooses it as the source of its own connections, whose answers would go to whoever answers ARP.
+//! An address is added with a full-length prefix (/32 or /128) and, for IPv6, as deprecated. The
+//! host therefore never selects it as the source of outgoing connections, whose responses would go
+//! to the server that responds to ARP.
 
 use super::limits::{self, ANNOUNCE_AT, ANNOUNCE_EVERY};
-use super::rules::Local;
+use super::rules::LocalAddress;
 use super::settings::VirtualAddress;
 use crate::address::Address;
 use crate::announce;
@@ -25,59 +27,62 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// What failed.
+/// An error from an operation on this host's interfaces or addresses.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    /// No interface to put it on.
-    #[error("the address {ip} belongs to no interface of this host: {why}")]
+    /// There is no suitable interface for the address.
+    #[error("no usable interface for the address {ip} on this host: {reason}")]
     NoInterface {
-        /// The address.
+        /// The virtual address.
         ip: IpAddr,
-        /// What to do.
-        why: String,
+        /// The cause, with a hint where there is one.
+        reason: String,
     },
-    /// The routing socket.
-    #[error("{what}: {why}")]
+    /// An rtnetlink request failed.
+    #[error("{operation}: {reason}")]
     Kernel {
-        /// What was asked.
-        what: String,
-        /// The kernel's word.
-        why: String,
+        /// A description of the failed operation.
+        operation: String,
+        /// The underlying error.
+        reason: String,
     },
-    /// Sending frames.
-    #[error("{ip} cannot be announced on {interface}: {why}")]
+    /// Sending an announcement failed.
+    #[error("failed to announce {ip} on {interface}: {err}")]
     Announce {
-        /// The address.
+        /// The virtual address.
         ip: IpAddr,
-        /// Where.
+        /// The name of the interface.
         interface: String,
-        why: io::Error,
+        err: io::Error,
     },
 }
 
-/// Finds the interface of an address, its MAC address, and an address of the host itself there. `ours` are all
-/// virtual addresses: none of them is the host's own.
-pub fn find(address: &VirtualAddress, ours: &[IpAddr]) -> Result<Local, HostError> {
+/// Finds the interface for a virtual address, its MAC address, and one of the host's own addresses
+/// on it. `virtual_ips` lists all virtual addresses, which never count as the host's own.
+pub fn resolve_local(
+    address: &VirtualAddress,
+    virtual_ips: &[IpAddr],
+) -> Result<LocalAddress, HostError> {
     let interfaces = pnet_datalink::interfaces();
-    let no = |why: String| HostError::NoInterface {
+    let no_interface = |cause: String| HostError::NoInterface {
         ip: address.ip,
-        why,
+        reason: cause,
     };
     let interface = match &address.interface {
         Some(name) => interfaces
             .iter()
             .find(|interface| interface.name == *name)
-            .ok_or_else(|| no(format!("there is no interface {name}")))?,
+            .ok_or_else(|| no_interface(format!("interface {name} does not exist")))?,
         None => interfaces
             .iter()
             .find(|interface| {
-                own(interface, address.ip, ours)
+                host_addresses(interface, address.ip, virtual_ips)
                     .iter()
-                    .any(|own| same_network(*own, address.ip, address.prefix))
+                    .any(|host_ip| same_network(*host_ip, address.ip, address.prefix))
             })
             .ok_or_else(|| {
-                no(
-                    "no interface has an address in its subnet; name one with `interface`"
+                no_interface(
+                    "no interface has an address in the same subnet; specify one with `interface`"
                         .to_owned(),
                 )
             })?,
@@ -85,28 +90,28 @@ pub fn find(address: &VirtualAddress, ours: &[IpAddr]) -> Result<Local, HostErro
     let mac = interface
         .mac
         .filter(|mac| !mac.is_zero())
-        .ok_or_else(|| no(format!("{} has no MAC address", interface.name)))?;
-    let own = own(interface, address.ip, ours);
-    let node = own
+        .ok_or_else(|| no_interface(format!("{} has no MAC address", interface.name)))?;
+    let host_ip = host_addresses(interface, address.ip, virtual_ips);
+    let node_ip = host_ip
         .iter()
-        .find(|own| same_network(**own, address.ip, address.prefix))
-        .or(own.first())
+        .find(|host_ip| same_network(**host_ip, address.ip, address.prefix))
+        .or(host_ip.first())
         .copied();
-    let node = node.ok_or_else(|| {
-        no(format!("{} has no address of its own of the same family, which the node needs to ask for clients", interface.name))
+    let node_ip = node_ip.ok_or_else(|| {
+        no_interface(format!("{} has no non-virtual address of the same family, which the node needs to resolve the MAC addresses of clients", interface.name))
     })?;
-    Ok(Local {
+    Ok(LocalAddress {
         ip: address.ip,
         interface: interface.name.clone(),
         mac: mac.octets(),
-        node,
+        node_ip,
     })
 }
 
-/// The host's own addresses there, of the family of `ip`.
-fn own(interface: &NetworkInterface, ip: IpAddr, ours: &[IpAddr]) -> Vec<IpAddr> {
+/// Returns the non-virtual addresses of the interface that have the same family as `ip`.
+fn host_addresses(interface: &NetworkInterface, ip: IpAddr, virtual_ips: &[IpAddr]) -> Vec<IpAddr> {
     let all = interface.ips.iter().map(|network| network.ip());
-    all.filter(|own| own.is_ipv4() == ip.is_ipv4() && !ours.contains(own))
+    all.filter(|host_ip| host_ip.is_ipv4() == ip.is_ipv4() && !virtual_ips.contains(host_ip))
         .collect()
 }
 
@@ -123,8 +128,8 @@ fn same_network(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
     a.is_ipv4() == b.is_ipv4() && bits(a) & mask == bits(b) & mask
 }
 
-/// Is the address on its interface?
-pub fn is_there(local: &Local) -> bool {
+/// Returns true if the address is assigned to its interface.
+pub fn is_assigned(local: &LocalAddress) -> bool {
     let interfaces = pnet_datalink::interfaces();
     interfaces.iter().any(|interface| {
         interface.name == local.interface
@@ -132,36 +137,37 @@ pub fn is_there(local: &Local) -> bool {
     })
 }
 
-/// Puts it on its interface.
-pub fn add(local: &Local) -> Result<(), HostError> {
-    blocking(place(local))?.map_err(|why| HostError::Kernel {
-        what: format!("{} cannot be put on {}", local.ip, local.interface),
-        why,
+/// Adds the address to its interface.
+pub fn add(local: &LocalAddress) -> Result<(), HostError> {
+    block_on_thread(add_via_netlink(local))?.map_err(|cause| HostError::Kernel {
+        operation: format!("failed to add {} to {}", local.ip, local.interface),
+        reason: cause,
     })
 }
 
-/// Takes it off. One that is not there is no error.
-pub fn remove(local: &Local) -> Result<(), HostError> {
-    let whole = Address {
+/// Removes the address from its interface. Succeeds if it is not assigned.
+pub fn remove(local: &LocalAddress) -> Result<(), HostError> {
+    let address = Address {
         ip: local.ip,
-        prefix: whole(local.ip),
+        prefix: host_prefix_len(local.ip),
         interface: local.interface.clone(),
     };
-    let failed = |why: String| HostError::Kernel {
-        what: format!("{} cannot be taken off {}", local.ip, local.interface),
-        why,
+    let failed = |cause: String| HostError::Kernel {
+        operation: format!("failed to remove {} from {}", local.ip, local.interface),
+        reason: cause,
     };
-    blocking(async move { whole.remove().await.map_err(|why| why.to_string()) })?.map_err(failed)
+    block_on_thread(async move { address.remove().await.map_err(|cause| cause.to_string()) })?
+        .map_err(failed)
 }
 
-fn whole(ip: IpAddr) -> u8 {
+fn host_prefix_len(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 
-async fn place(local: &Local) -> Result<(), String> {
-    let (connection, handle, _) = rtnetlink::new_connection().map_err(|why| why.to_string())?;
-    let serving = tokio::spawn(connection);
-    let done = async {
+async fn add_via_netlink(local: &LocalAddress) -> Result<(), String> {
+    let (connection, handle, _) = rtnetlink::new_connection().map_err(|cause| cause.to_string())?;
+    let connection_task = tokio::spawn(connection);
+    let result = async {
         let mut links = std::pin::pin!(
             handle
                 .link()
@@ -172,66 +178,70 @@ async fn place(local: &Local) -> Result<(), String> {
         let link = links
             .try_next()
             .await
-            .map_err(|why| why.to_string())?
-            .ok_or("there is no such interface")?;
+            .map_err(|cause| cause.to_string())?
+            .ok_or("the interface does not exist")?;
         let mut request = handle
             .address()
-            .add(link.header.index, local.ip, whole(local.ip))
+            .add(link.header.index, local.ip, host_prefix_len(local.ip))
             .replace();
         if local.ip.is_ipv6() {
             let message = request.message_mut();
             message.header.flags.insert(AddressHeaderFlags::Nodad);
-            let mut times = CacheInfo::default();
-            (times.ifa_preferred, times.ifa_valid) = (0, u32::MAX);
-            message.attributes.push(AddressAttribute::CacheInfo(times));
+            let mut lifetimes = CacheInfo::default();
+            (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
+            message
+                .attributes
+                .push(AddressAttribute::CacheInfo(lifetimes));
         }
-        request.execute().await.map_err(|why| why.to_string())
+        request.execute().await.map_err(|cause| cause.to_string())
     };
-    let done = done.await;
-    serving.abort();
-    done
+    let result = result.await;
+    connection_task.abort();
+    result
 }
 
-/// Runs it on a thread of its own, so that it works wherever the caller stands, also inside a runtime.
-fn blocking<T: Send>(work: impl Future<Output = T> + Send) -> Result<T, HostError> {
-    let failed = |why: String| HostError::Kernel {
-        what: "no runtime for the routing socket".to_owned(),
-        why,
+/// Runs a future to completion on a separate thread, so that it can also be called from within an
+/// async runtime.
+fn block_on_thread<T: Send>(work: impl Future<Output = T> + Send) -> Result<T, HostError> {
+    let failed = |cause: String| HostError::Kernel {
+        operation: "failed to run the netlink request".to_owned(),
+        reason: cause,
     };
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(|why| why.to_string())?;
+                .map_err(|cause| cause.to_string())?;
             Ok(runtime.block_on(work))
         });
         thread
             .join()
-            .unwrap_or_else(|_| Err("its thread panicked".to_owned()))
+            .unwrap_or_else(|_| Err("the worker thread panicked".to_owned()))
             .map_err(failed)
     })
 }
 
-/// Tells the network once that the address is here.
-pub fn announce(local: &Local) -> Result<(), HostError> {
-    let failed = |why: io::Error| HostError::Announce {
+/// Announces the address once, with gratuitous ARP or an unsolicited neighbour advertisement.
+pub fn announce(local: &LocalAddress) -> Result<(), HostError> {
+    let failed = |cause: io::Error| HostError::Announce {
         ip: local.ip,
         interface: local.interface.clone(),
-        why,
+        err: cause,
     };
     let interfaces = pnet_datalink::interfaces();
     let interface = interfaces
         .into_iter()
         .find(|interface| interface.name == local.interface);
     let interface = interface.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
-    // Opened for each time: a packet socket that stays open is given every frame that arrives.
+    // Open a new socket each time, because an open packet socket receives a copy of every incoming
+    // frame.
     let channel = pnet_datalink::channel(&interface, Config::default()).map_err(failed)?;
     let Channel::Ethernet(mut sender, _) = channel else {
         return Err(failed(io::ErrorKind::Unsupported.into()));
     };
     let mac = MacAddr::from(local.mac);
-    for frame in announce::frames(local.ip, mac) {
+    for frame in announce::announcement_frames(local.ip, mac) {
         sender
             .send_to(&frame, None)
             .unwrap_or_else(|| Err(io::ErrorKind::OutOfMemory.into()))
@@ -240,42 +250,43 @@ pub fn announce(local: &Local) -> Result<(), HostError> {
     Ok(())
 }
 
-/// Announcements of one farm's addresses.
+/// The announcement schedule for the addresses of one farm.
 #[derive(Debug, Default)]
 pub struct FarmSchedule {
     since: Option<Duration>,
-    done: usize,
+    steps_done: usize,
     last: Duration,
 }
 
 impl FarmSchedule {
-    /// From the beginning: the addresses came here, or somebody else may have announced them.
+    /// Restarts the schedule, because the addresses have moved to this server or another server may
+    /// have announced them.
     pub fn start(&mut self, now: Duration) {
         *self = FarmSchedule {
             since: Some(now),
-            done: 0,
+            steps_done: 0,
             last: now,
         };
     }
 
-    /// They are not here any more.
+    /// Stops announcing, because the addresses have moved to another server.
     pub fn stop(&mut self) {
         self.since = None;
     }
 
-    /// Is one due? It is counted as done.
-    pub fn due(&mut self, now: Duration) -> bool {
+    /// Returns true if an announcement is due, and advances the schedule.
+    pub fn take_due(&mut self, now: Duration) -> bool {
         let Some(since) = self.since else {
             return false;
         };
         let next = ANNOUNCE_AT
-            .get(self.done)
+            .get(self.steps_done)
             .map_or(self.last + ANNOUNCE_EVERY, |after| since + *after);
         if now < next {
             return false;
         }
-        // What was missed by a late caller is not made up for.
-        self.done = ANNOUNCE_AT
+        // Announcements that were missed because of a late call are skipped.
+        self.steps_done = ANNOUNCE_AT
             .iter()
             .filter(|after| since + **after <= now)
             .count();
@@ -284,80 +295,86 @@ impl FarmSchedule {
     }
 }
 
-// Hears from the kernel when somebody changes what a farm has put there: its rules (`nft flush ruleset` is what a restart of a
-// firewall's service does), its addresses, an interface.
+// Netlink monitoring of changes to the farm's rules, addresses and interfaces. For example,
+// restarting a firewall service runs `nft flush ruleset`.
 
-/// Bit of the group that tells of nftables (`NFNLGRP_NFTABLES`).
-const RULES: u32 = 1 << 6;
-/// Bits of the groups that tell of interfaces and of addresses of both families.
-const PLACES: u32 = 1 | 1 << 4 | 1 << 8;
-/// A link that is new or changed, one that is gone, an address that is gone. New addresses are our own.
-const PLACES_KINDS: [u16; 3] = [16, 17, 21];
-/// High byte of messages of nftables, and what they tell of elements of sets, which come and go by themselves.
-const NFTABLES: u16 = 10;
-const ELEMENTS: [u16; 2] = [12, 14];
-/// `struct nlmsghdr`, and `struct nfgenmsg` behind it.
-const HEADER: usize = 16;
-const FAMILY: usize = 4;
-/// In all messages about rules that concern a table: its name.
-const TABLE: u16 = 1;
-const BUFFER: usize = 64 << 10;
-/// The rules of a large farm are thousands of messages.
-const QUEUE: usize = 8 << 20;
+/// The bit of the multicast group for nftables events (`NFNLGRP_NFTABLES`).
+const NFTABLES_GROUP: u32 = 1 << 6;
+/// The bits of the multicast groups for link, IPv4 address and IPv6 address events.
+const LINK_ADDRESS_GROUPS: u32 = 1 | 1 << 4 | 1 << 8;
+/// `RTM_NEWLINK`, `RTM_DELLINK` and `RTM_DELADDR`. New addresses are ignored, because the farm adds
+/// them itself.
+const LINK_ADDRESS_EVENTS: [u16; 3] = [16, 17, 21];
+/// The nftables subsystem ID, which is the high byte of the message type. The message types below
+/// concern set elements, which change during normal operation.
+const NFTABLES_SUBSYSTEM: u16 = 10;
+const SET_ELEMENT_EVENTS: [u16; 2] = [12, 14];
+/// The size of `struct nlmsghdr`. It is followed by `struct nfgenmsg`.
+const NLMSG_HEADER_LEN: usize = 16;
+const NFGENMSG_LEN: usize = 4;
+/// The attribute that holds the table name in every nftables message that concerns a table.
+const TABLE_NAME_ATTR: u16 = 1;
+const READ_BUFFER_LEN: usize = 64 << 10;
+/// The socket receive buffer size in bytes. Loading the rules of a large farm generates thousands
+/// of messages.
+const SOCKET_BUFFER_LEN: usize = 8 << 20;
 
-/// What has happened.
+/// A change that the watcher detected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Seen {
-    /// These sockets, named by the number of the process that opened them, have changed rules of ours; ours too when we did.
-    Rules(BTreeSet<u32>),
-    /// Addresses or interfaces.
-    Places,
-    /// Nothing in particular, every [`limits::LOOK`]: what the kernel could not tell is found by looking.
-    Nothing,
+pub enum HostEvent {
+    /// The farm's table was changed through these netlink sockets, which are identified by the PID
+    /// of their owner. The farm's own changes are included.
+    RulesChanged(BTreeSet<u32>),
+    /// An address or an interface has changed.
+    AddressesChanged,
+    /// A periodic tick, every [`limits::CHECK_INTERVAL`], to detect changes that the kernel did not
+    /// report.
+    Tick,
 }
 
-/// Tells `tell` until that says `false`. Where the kernel cannot be listened to, only [`Seen::Nothing`] comes.
-pub fn watch(table: &str, mut tell: impl FnMut(Seen) -> bool) {
-    let rules = listen(NETFILTER, RULES);
-    let places = listen(None, PLACES);
-    let mut buffer = vec![0; BUFFER];
-    let mut looked = Instant::now();
+/// Passes events to `on_event` until it returns false. If the netlink subscriptions fail, only
+/// [`HostEvent::Tick`] is delivered.
+pub fn watch(table: &str, mut on_event: impl FnMut(HostEvent) -> bool) {
+    let rules = subscribe(NETFILTER, NFTABLES_GROUP);
+    let addresses = subscribe(None, LINK_ADDRESS_GROUPS);
+    let mut buffer = vec![0; READ_BUFFER_LEN];
+    let mut last_tick = Instant::now();
     loop {
-        let mut fds: Vec<PollFd<'_>> = [&rules, &places]
+        let mut fds: Vec<PollFd<'_>> = [&rules, &addresses]
             .into_iter()
             .flatten()
             .map(|fd| PollFd::new(fd, PollFlags::IN))
             .collect();
         let timeout = Timespec {
-            tv_sec: limits::LOOK.as_secs() as i64,
-            tv_nsec: limits::LOOK.subsec_nanos().into(),
+            tv_sec: limits::CHECK_INTERVAL.as_secs() as i64,
+            tv_nsec: limits::CHECK_INTERVAL.subsec_nanos().into(),
         };
         if !matches!(poll(&mut fds, Some(&timeout)), Ok(_) | Err(Errno::INTR)) {
-            std::thread::sleep(limits::LOOK);
+            std::thread::sleep(limits::CHECK_INTERVAL);
         }
-        let due = looked.elapsed() >= limits::LOOK;
+        let due = last_tick.elapsed() >= limits::CHECK_INTERVAL;
         if due {
-            looked = Instant::now();
+            last_tick = Instant::now();
         }
-        let (mut by, mut moved) = (BTreeSet::new(), false);
-        drain(rules.as_ref(), &mut buffer, |message| {
-            by.extend(changer(message, table))
+        let (mut changed_by, mut addresses_changed) = (BTreeSet::new(), false);
+        drain_messages(rules.as_ref(), &mut buffer, |message| {
+            changed_by.extend(table_modifier(message, table))
         });
-        drain(places.as_ref(), &mut buffer, |message| {
-            moved |= PLACES_KINDS.contains(&message.kind)
+        drain_messages(addresses.as_ref(), &mut buffer, |message| {
+            addresses_changed |= LINK_ADDRESS_EVENTS.contains(&message.kind)
         });
-        let seen = [
-            (!by.is_empty()).then_some(Seen::Rules(by)),
-            moved.then_some(Seen::Places),
-            due.then_some(Seen::Nothing),
+        let events = [
+            (!changed_by.is_empty()).then_some(HostEvent::RulesChanged(changed_by)),
+            addresses_changed.then_some(HostEvent::AddressesChanged),
+            due.then_some(HostEvent::Tick),
         ];
-        if !seen.into_iter().flatten().all(&mut tell) {
+        if !events.into_iter().flatten().all(&mut on_event) {
             return;
         }
     }
 }
 
-fn listen(protocol: impl Into<Option<Protocol>>, groups: u32) -> Option<OwnedFd> {
+fn subscribe(protocol: impl Into<Option<Protocol>>, groups: u32) -> Option<OwnedFd> {
     let open = || {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let fd = socket_with(
@@ -366,56 +383,61 @@ fn listen(protocol: impl Into<Option<Protocol>>, groups: u32) -> Option<OwnedFd>
             flags,
             protocol.into(),
         )?;
-        // Without the right to a longer queue, the usual one.
-        let _ = sockopt::set_socket_recv_buffer_size_force(&fd, QUEUE);
+        // Keep the default buffer size if the process may not increase it.
+        let _ = sockopt::set_socket_recv_buffer_size_force(&fd, SOCKET_BUFFER_LEN);
         bind(&fd, &SocketAddrNetlink::new(0, groups))?;
         Ok::<_, Errno>(fd)
     };
     open()
-        .inspect_err(|why| tracing::warn!(%why, "the kernel does not tell of changes of its rules and addresses: they are looked at"))
+        .inspect_err(|cause| tracing::warn!(%cause, "failed to subscribe to kernel events for rules and addresses; falling back to polling"))
         .ok()
 }
 
-/// One message of the kernel.
+/// A netlink message.
 struct Message<'a> {
     kind: u16,
     from: u32,
     body: &'a [u8],
 }
 
-/// Everything that is there. An overflow is an error once, and the next look finds what was not told.
-fn drain(fd: Option<&OwnedFd>, buffer: &mut [u8], mut take: impl FnMut(Message<'_>)) {
+/// Passes all queued messages to `handle`. Overflows are ignored, because the next periodic check
+/// detects any missed change.
+fn drain_messages(fd: Option<&OwnedFd>, buffer: &mut [u8], mut handle: impl FnMut(Message<'_>)) {
     let Some(fd) = fd else { return };
     loop {
         match recv(fd, &mut *buffer, RecvFlags::empty()) {
-            Ok((_, length)) => messages(&buffer[..length.min(BUFFER)]).for_each(&mut take),
+            Ok((_, length)) => {
+                parse_messages(&buffer[..length.min(READ_BUFFER_LEN)]).for_each(&mut handle)
+            }
             Err(Errno::INTR | Errno::NOBUFS) => {}
             Err(_) => return,
         }
     }
 }
 
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
+fn parse_messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
         let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
-        let from = u32::from_ne_bytes(bytes.get(12..HEADER)?.try_into().ok()?);
-        let body = bytes.get(HEADER..length)?;
+        let from = u32::from_ne_bytes(bytes.get(12..NLMSG_HEADER_LEN)?.try_into().ok()?);
+        let body = bytes.get(NLMSG_HEADER_LEN..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(Message { kind, from, body })
     })
 }
 
-/// Who has changed `table`, if the message says so.
-fn changer(message: Message<'_>, table: &str) -> Option<u32> {
-    if message.kind >> 8 != NFTABLES || ELEMENTS.contains(&(message.kind & 0xff)) {
+/// Returns the netlink port ID of the sender if the message reports a change to `table`.
+fn table_modifier(message: Message<'_>, table: &str) -> Option<u32> {
+    if message.kind >> 8 != NFTABLES_SUBSYSTEM
+        || SET_ELEMENT_EVENTS.contains(&(message.kind & 0xff))
+    {
         return None;
     }
-    let mut attributes = message.body.get(FAMILY..)?;
+    let mut attributes = message.body.get(NFGENMSG_LEN..)?;
     while let Some(head) = attributes.get(..4) {
         let length = usize::from(u16::from_ne_bytes([head[0], head[1]]));
         let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes([head[2], head[3]]) & 0x3fff == TABLE {
+        if u16::from_ne_bytes([head[2], head[3]]) & 0x3fff == TABLE_NAME_ATTR {
             return (value.strip_suffix(&[0]).unwrap_or(value) == table.as_bytes())
                 .then_some(message.from);
         }
@@ -430,7 +452,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn subnets_are_compared_by_their_prefix() {
+    fn subnets_are_compared_by_prefix() {
         let same =
             |a: &str, b: &str, prefix| same_network(a.parse().unwrap(), b.parse().unwrap(), prefix);
         assert!(same("10.0.0.1", "10.0.0.100", 24));
@@ -440,36 +462,36 @@ mod tests {
         assert!(!same("0.0.0.0", "::", 0));
     }
 
-    fn times(until: u64, step: u64) -> Vec<u64> {
+    fn announcement_times(until: u64, step: u64) -> Vec<u64> {
         let mut schedule = FarmSchedule::default();
         schedule.start(Duration::from_millis(1_000));
         (0..until / step)
             .map(|n| 1_000 + n * step)
-            .filter(|now| schedule.due(Duration::from_millis(*now)))
+            .filter(|now| schedule.take_due(Duration::from_millis(*now)))
             .map(|now| now - 1_000)
             .collect()
     }
 
     #[test]
-    fn at_once_soon_and_every_minute() {
+    fn announces_in_burst_then_every_minute() {
         assert_eq!(
-            times(130_000, 10),
+            announcement_times(130_000, 10),
             [0, 50, 200, 1_000, 2_000, 62_000, 122_000]
         );
     }
 
     #[test]
-    fn a_late_caller_announces_once() {
-        assert_eq!(times(4_500, 1_500), [0, 1_500, 3_000]);
+    fn missed_announcements_are_sent_once() {
+        assert_eq!(announcement_times(4_500, 1_500), [0, 1_500, 3_000]);
     }
 
     #[test]
-    fn nothing_when_it_is_not_here() {
+    fn stopped_schedule_is_never_due() {
         let mut schedule = FarmSchedule::default();
-        assert!(!schedule.due(Duration::from_secs(99)));
+        assert!(!schedule.take_due(Duration::from_secs(99)));
         schedule.start(Duration::ZERO);
         schedule.stop();
-        assert!(!schedule.due(Duration::from_secs(99)));
+        assert!(!schedule.take_due(Duration::from_secs(99)));
     }
 
     fn message(kind: u16, from: u32, name: &str) -> Vec<u8> {
@@ -477,11 +499,11 @@ mod tests {
         value.push(0);
         let attribute = [
             &(4 + value.len() as u16).to_ne_bytes()[..],
-            &TABLE.to_ne_bytes(),
+            &TABLE_NAME_ATTR.to_ne_bytes(),
             &value,
         ]
         .concat();
-        let length = HEADER + FAMILY + attribute.len();
+        let length = NLMSG_HEADER_LEN + NFGENMSG_LEN + attribute.len();
         let mut bytes = [
             &(length as u32).to_ne_bytes()[..],
             &kind.to_ne_bytes(),
@@ -496,26 +518,26 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_of_the_own_table_are_told_with_who_made_them() {
-        let told = |bytes: &[u8]| {
-            messages(bytes)
-                .filter_map(|message| changer(message, "ours"))
+    fn reports_senders_of_changes_to_farm_table_only() {
+        let modifiers = |bytes: &[u8]| {
+            parse_messages(bytes)
+                .filter_map(|message| table_modifier(message, "ours"))
                 .collect::<Vec<_>>()
         };
-        let (delete, element) = (NFTABLES << 8 | 2, NFTABLES << 8 | 14);
+        let (delete, element) = (NFTABLES_SUBSYSTEM << 8 | 2, NFTABLES_SUBSYSTEM << 8 | 14);
         let all = [
             message(delete, 7, "ours"),
             message(delete, 8, "other"),
             message(element, 9, "ours"),
             message(delete, 10, "ours"),
         ];
-        assert_eq!(told(&all.concat()), [7, 10]);
+        assert_eq!(modifiers(&all.concat()), [7, 10]);
     }
 
     proptest! {
         #[test]
-        fn nothing_panics(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-            let _ = messages(&bytes).filter_map(|message| changer(message, "ours")).count();
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+            let _ = parse_messages(&bytes).filter_map(|message| table_modifier(message, "ours")).count();
         }
     }
 }

@@ -1,70 +1,85 @@
-//! Every bound of the farm, in one place.
+//! All limits and timeouts of a farm.
 
 use std::time::Duration;
 
-/// Servers of a farm at most: a set of them is one 32-bit word.
-pub const MEMBERS: usize = 32;
-/// Buckets that the traffic is cut into. Measured: for any 2 to 32 of 2 to 32 equal servers, the shares are
-/// within 3.7 % of even (5.4 % with half as many buckets); neighbouring buckets of one server are one rule.
+/// The maximum number of servers in a farm. A set of servers is a 32-bit mask.
+pub const MAX_MEMBERS: usize = 32;
+/// The number of hash buckets into which traffic is divided.
+///
+/// As measured for 2 to 32 live servers out of 2 to 32 of equal weight, each share is within 3.7 %
+/// of an even split (5.4 % with half as many buckets). Adjacent buckets of one server share one
+/// rule.
 pub const BUCKETS: u32 = 32_768;
-/// Weight of a server at most.
-pub const WEIGHT: u32 = 100;
-/// Rules of one farm at most.
-pub const RULES: usize = 64;
-/// Virtual addresses of one farm at most.
-pub const ADDRESSES: usize = 16;
-/// Length of a module's or server's name at most, in bytes. Escaped it must fit into a table's name.
-pub const NAME: usize = 60;
-/// A beat's size at most, in bytes. The largest that a farm of 32 servers makes is below 3 KiB.
-pub const BEAT: usize = 8 * 1024;
-/// Former distributions that are remembered, for connections that were made under them.
-pub const FORMER: usize = 16;
-/// Runs of a server that are remembered, so that a late beat of an earlier one is not taken for a new one.
+/// The maximum weight of a server.
+pub const MAX_WEIGHT: u32 = 100;
+/// The maximum number of rules in a farm.
+pub const MAX_RULES: usize = 64;
+/// The maximum number of virtual addresses in a farm.
+pub const MAX_ADDRESSES: usize = 16;
+/// The maximum length of a module or server name, in bytes. The escaped name must fit into a table
+/// name.
+pub const MAX_NAME_LEN: usize = 60;
+/// The maximum size of a heartbeat, in bytes. The largest heartbeat in a farm of 32 servers is
+/// below 3 KiB.
+pub const MAX_HEARTBEAT_LEN: usize = 8 * 1024;
+/// The number of previous distributions that are retained for the connections established under
+/// them.
+pub const MAX_PAST_DISTRIBUTIONS: usize = 16;
+/// The number of previous runs that are retained per server, so that a delayed heartbeat from one
+/// of them is not mistaken for a new run.
 pub const PAST_RUNS: usize = 4;
-/// A new run of a server is believed when the one before was silent for this long: two pulses.
-pub const RUN_SILENT: Duration = Duration::from_millis(200);
-/// An epoch above this is not believed: counting would come to its end.
-pub const EPOCH: u64 = 1 << 62;
+/// A new run of a server is accepted only after the previous run has been silent for this long (two
+/// heartbeat intervals).
+pub const NEW_RUN_SILENCE: Duration = Duration::from_millis(200);
+/// The highest valid epoch. The limit prevents the counter from overflowing.
+pub const MAX_EPOCH: u64 = 1 << 62;
 
-/// Between two beats of a server.
-pub const PULSE: Duration = Duration::from_millis(100);
-/// A server that was not heard for this long is lost.
+/// The interval between the heartbeats of a server.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// A server is considered lost after this time without a heartbeat.
 pub const LOST_AFTER: Duration = Duration::from_millis(700);
-/// What may be chosen instead of [`LOST_AFTER`].
+/// The range of values that may be configured instead of [`LOST_AFTER`].
 pub const LOST_AFTER_RANGE: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(60)];
 
-/// Connections that a server remembers for each server, address family and protocol.
-pub const FLOWS: u32 = 262_144;
-/// An established TCP connection is remembered for this long after its last packet.
-pub const TCP_FLOW: &str = "1h";
-/// One that is being opened or was closed; longer than [`TCP_CLOSING`], so that traffic on a connection that
-/// is closed in one direction only is noted again in time.
-pub const TCP_EDGE: &str = "60s";
-/// After a FIN or RST, the packets that end a connection do not count as traffic.
-pub const TCP_CLOSING: &str = "20s";
-/// A sender of datagrams is remembered for this long after its last one.
-pub const UDP_FLOW: &str = "3m";
-/// The later fragments of a packet follow its first one for this long: as long as Linux waits for them.
-pub const FRAGMENTS: &str = "30s";
-/// Packets whose fragments are followed, for each server.
-pub const FRAGMENTED: u32 = 65_536;
+/// The maximum number of connections that a server tracks per server, address family and protocol.
+pub const MAX_FLOWS: u32 = 262_144;
+/// The time for which an established TCP connection is tracked after its last packet.
+pub const TCP_FLOW_TIMEOUT: &str = "1h";
+/// The time for which a TCP connection is tracked while it is opening or after it has closed. It
+/// exceeds [`TCP_CLOSING_TIMEOUT`], so that traffic on a half-closed connection refreshes the entry
+/// in time.
+pub const TCP_TRANSIENT_TIMEOUT: &str = "60s";
+/// The time after a FIN or RST during which the remaining packets of the connection do not count as
+/// traffic.
+pub const TCP_CLOSING_TIMEOUT: &str = "20s";
+/// The time for which a UDP sender is tracked after its last datagram.
+pub const UDP_FLOW_TIMEOUT: &str = "3m";
+/// The time for which later fragments are routed like the first fragment of their packet. It
+/// matches the reassembly timeout of Linux.
+pub const FRAGMENT_TIMEOUT: &str = "30s";
+/// The maximum number of fragmented packets that are tracked per server.
+pub const MAX_FRAGMENTED_PACKETS: u32 = 65_536;
 
-/// One run of `nft` at most; the largest rules load in 0.2 s.
-pub const NFT: Duration = Duration::from_secs(5);
-/// Listing tables at most: nft 1.0.6 reads all sets for it, which takes seconds with 200,000 noted connections.
-pub const NFT_LIST: Duration = Duration::from_secs(60);
-/// How long a turn of the farm waits for rules that are being loaded: usually long enough, and far from a loss.
+/// The timeout for one run of `nft`. The largest ruleset loads in 0.2 s.
+pub const NFT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for listing tables. nft 1.0.6 reads all sets to do so, which takes seconds with
+/// 200,000 tracked connections.
+pub const NFT_LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which one iteration of the farm's loop waits for rules to load. It is usually
+/// sufficient, and far below [`LOST_AFTER`].
 pub const LOAD_WAIT: Duration = Duration::from_millis(50);
-/// Pause before a failed load is tried again.
-pub const RETRY: Duration = Duration::from_secs(1);
-/// Between looks whether the rules and addresses are still there, when the kernel has told of no change.
-pub const LOOK: Duration = Duration::from_secs(5);
-/// Own changes that are remembered: the kernel tells of them at once.
-pub const OWN_CHANGES: usize = 64;
-/// What is kept of the error output of `nft`, in bytes.
-pub const NFT_ERROR: usize = 2_000;
+/// The delay before a failed load is retried.
+pub const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The interval between checks of the rules and addresses when the kernel reports no change.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of recent `nft` PIDs that are retained to recognise the farm's own changes. The
+/// kernel reports changes immediately.
+pub const RECENT_NFT_PIDS: usize = 64;
+/// The maximum number of characters retained from the error output of `nft`.
+pub const MAX_NFT_ERROR_LEN: usize = 2_000;
 
-/// When an address is announced, counted from the moment it came here; then every [`ANNOUNCE_EVERY`].
+/// The announcement times, relative to the moment that an address moved to this server. Afterwards
+/// it is announced every [`ANNOUNCE_EVERY`].
 pub const ANNOUNCE_AT: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(50),
@@ -72,5 +87,5 @@ pub const ANNOUNCE_AT: [Duration; 5] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
 ];
-/// Between announcements later on.
+/// The interval between announcements after the initial burst.
 pub const ANNOUNCE_EVERY: Duration = Duration::from_secs(60);

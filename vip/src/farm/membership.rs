@@ -1,13 +1,22 @@
-//! Who is in the farm and what each does: pure. Beats and the time come in, plans and beats go out.
+//! The farm's membership protocol, as a state machine without I/O. Its inputs are heartbeats and
+//! the time, and its outputs are plans and heartbeats.
 //!
-//! The lowest server that lives makes maps, everybody adopts the newest it hears of (see [`super::beat::Map`]).
-//! What must hold: a server never takes new connections in a bucket that another living one might still take
-//! (*the old owner drops first, then the new one accepts*); a server that has just started takes nothing before
-//! it is in a map; two halves of a split farm each go on by themselves, and become one when they hear each other.
+//! The lowest-numbered live server is the coordinator and creates the maps. Every server adopts the
+//! newest map that it receives (see [`super::heartbeat::MembershipMap`]).
+//!
+//! Invariants:
+//!
+//! - A server never accepts new connections in a bucket that another live server might still
+//!   accept. The old owner releases the bucket before the new owner takes it.
+//! - A server that has just started accepts nothing until it is in a map.
+//! - The two halves of a partitioned farm continue independently, and merge when they reconnect.
 
-use super::beat::{Beat, BeatError, Drain, Former, Mac, Map, Seat, Stamp, VERSION};
+use super::heartbeat::{
+    DrainCommand, FarmHeartbeat, HeartbeatError, Mac, MapEntry, MapVersion, MembershipMap,
+    PastDistribution, VERSION,
+};
 use super::limits;
-use super::plan::{Known, Plan, remember};
+use super::plan::{PeerKnowledge, Plan, record_distributions};
 use super::settings::Settings;
 use super::share::Shares;
 use super::share::{Member, Members};
@@ -17,62 +26,62 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// What the shell is to do.
+/// An action for the I/O layer to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Load the rules of this plan, then call [`Membership::loaded`].
+    /// Load the rules of this plan, then call [`Membership::set_loaded`].
     Load(Plan),
-    /// Send this to all other servers.
-    Send(Beat),
+    /// Send this heartbeat to all other servers.
+    Send(FarmHeartbeat),
 }
 
-/// What is known of another server.
+/// The last known state of another server.
 #[derive(Clone, Debug, Default)]
 struct Peer {
-    heard: Option<Duration>,
+    last_seen: Option<Duration>,
     run: u64,
     past_runs: VecDeque<u64>,
-    number: u64,
+    heartbeat_number: u64,
     joining: bool,
     leaving: bool,
     up: bool,
-    hears: Members,
+    reachable: Members,
     lowest: Option<Member>,
-    loaded: Stamp,
+    loaded: MapVersion,
     macs: Vec<Mac>,
-    refused: Option<String>,
+    reject_reason: Option<String>,
 }
 
-/// A server in another's map.
+/// A server that is presumed alive because it appears in another server's map.
 #[derive(Clone, Copy, Debug)]
-struct Vouched {
-    stamp: Stamp,
+struct PresumedMember {
+    stamp: MapVersion,
     run: u64,
     serving: bool,
     until: Duration,
 }
 
-/// How this server sees another one.
+/// The state of another server as seen from this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum View {
-    /// In the farm.
+    /// The server is a member of the farm.
     Member,
-    /// Heard, not yet in the map.
+    /// The server is reachable, but is not in the membership map yet.
     Joining,
-    /// It says that it stops.
+    /// The server has announced that it is stopping.
     Leaving,
-    /// Heard, but it does not hear this server.
+    /// Its heartbeats arrive, but it does not receive those of this server.
     OneWay,
-    /// Its beats are refused.
+    /// Its heartbeats are rejected.
     Refused,
-    /// Not heard.
+    /// The server is unreachable.
     #[default]
     #[serde(other)]
     Lost,
 }
 
-/// The state machine of one server.
+/// The membership state machine of one server.
 #[derive(Debug)]
 pub struct Membership {
     settings: Settings,
@@ -81,33 +90,36 @@ pub struct Membership {
     run: u64,
     macs: Vec<Mac>,
     peers: BTreeMap<Member, Peer>,
-    map: Option<Map>,
-    /// When it was adopted.
-    adopted: Duration,
-    former: Vec<Former>,
-    /// Since which epoch the present runs are in the farm, the earliest that any map said.
+    map: Option<MembershipMap>,
+    /// The time at which `map` was adopted.
+    adopted_at: Duration,
+    past_distributions: Vec<PastDistribution>,
+    /// The epoch in which each current run joined the farm: the earliest that any map has reported.
     joined: BTreeMap<(Member, u64), u64>,
-    drains: BTreeMap<Member, Drain>,
+    drains: BTreeMap<Member, DrainCommand>,
     up: bool,
     joining: bool,
     leaving: bool,
     started: Duration,
     last_tick: Duration,
-    next_beat: Duration,
-    number: u64,
-    /// Servers that one which has just been connected counts on, until when: they had no time to be heard here.
-    vouched: BTreeMap<Member, Vouched>,
-    /// Since when newer maps leave this server out.
-    left_out: Option<Duration>,
-    /// What the filter does, as far as was reported.
+    next_heartbeat: Duration,
+    heartbeat_number: u64,
+    /// Servers that are temporarily presumed alive because a newly connected server lists them.
+    /// Their own heartbeats may not have arrived yet.
+    presumed: BTreeMap<Member, PresumedMember>,
+    /// The time since which newer maps have omitted this server.
+    omitted_since: Option<Duration>,
+    /// The plan that was last reported as loaded.
     loaded: Option<Plan>,
-    /// The last plan, and what it was made from: making one goes through all buckets.
-    planned: Option<(Map, Vec<Former>, Known, Plan)>,
+    /// The last plan and its inputs. It is cached because computing a plan visits every bucket.
+    cached_plan: Option<(MembershipMap, Vec<PastDistribution>, PeerKnowledge, Plan)>,
 }
 
 impl Membership {
-    /// Server `me`, which starts now. `run` must differ from that of its earlier runs; `macs` are its MAC
-    /// addresses for the virtual addresses, in their order; `settings` are checked ones.
+    /// Creates the state machine for server `me`, which starts at `now`.
+    ///
+    /// `run` must differ from the server's earlier runs. `macs` contains its MAC address for each
+    /// virtual address, in the same order. `settings` must have been validated.
     pub fn new(
         settings: Settings,
         me: Member,
@@ -116,7 +128,7 @@ impl Membership {
         now: Duration,
     ) -> Membership {
         let peers = settings
-            .everybody()
+            .all_members()
             .without(me)
             .iter()
             .map(|member| (member, Peer::default()))
@@ -129,8 +141,8 @@ impl Membership {
             macs,
             peers,
             map: None,
-            adopted: now,
-            former: Vec::new(),
+            adopted_at: now,
+            past_distributions: Vec::new(),
             joined: BTreeMap::new(),
             drains: BTreeMap::new(),
             up: false,
@@ -138,133 +150,142 @@ impl Membership {
             leaving: false,
             started: now,
             last_tick: now,
-            next_beat: now,
-            number: 0,
-            vouched: BTreeMap::new(),
-            left_out: None,
+            next_heartbeat: now,
+            heartbeat_number: 0,
+            presumed: BTreeMap::new(),
+            omitted_since: None,
             loaded: None,
-            planned: None,
+            cached_plan: None,
         }
     }
 
-    /// Takes in a beat. An error changes nothing but what [`Membership::view`] says of the sender.
-    pub fn hear(&mut self, beat: Beat, now: Duration) -> Result<(), BeatError> {
-        beat.check(self.settings.servers.len(), self.macs.len())?;
-        let Some(peer) = self.peers.get_mut(&beat.from) else {
-            return Err(BeatError::Refused(
-                beat.from,
-                "this server has the same name",
+    /// Processes a heartbeat. An error affects nothing except the sender's state in
+    /// [`Membership::view`].
+    pub fn on_heartbeat(
+        &mut self,
+        heartbeat: FarmHeartbeat,
+        now: Duration,
+    ) -> Result<(), HeartbeatError> {
+        heartbeat.validate(self.settings.servers.len(), self.macs.len())?;
+        let Some(peer) = self.peers.get_mut(&heartbeat.from) else {
+            return Err(HeartbeatError::Rejected(
+                heartbeat.from,
+                "the sender has the same name as this server",
             ));
         };
-        if beat.digest != self.settings.digest() {
-            let why = "its configuration of this farm differs";
-            peer.refused = Some(why.to_owned());
-            return Err(BeatError::Refused(beat.from, why));
+        if heartbeat.digest != self.settings.digest() {
+            let reason = "its farm configuration differs from the local one";
+            peer.reject_reason = Some(reason.to_owned());
+            return Err(HeartbeatError::Rejected(heartbeat.from, reason));
         }
-        if !peer.is_newer(&beat, now) {
+        if !peer.is_newer(&heartbeat, now) {
             return Ok(());
         }
-        let was_connected = self.connected(beat.from, now);
-        let Some(peer) = self.peers.get_mut(&beat.from) else {
+        let was_connected = self.is_connected(heartbeat.from, now);
+        let Some(peer) = self.peers.get_mut(&heartbeat.from) else {
             return Ok(());
         };
-        let news = peer.take(&beat, now);
-        let connected = self.connected(beat.from, now);
-        for drain in &beat.drains {
-            self.learn(*drain);
+        let is_new_run = peer.record_heartbeat(&heartbeat, now);
+        let connected = self.is_connected(heartbeat.from, now);
+        for drain in &heartbeat.drains {
+            self.merge_drain(*drain);
         }
-        if let Some(map) = beat.map.filter(|_| connected) {
+        if let Some(map) = heartbeat.map.filter(|_| connected) {
             if !was_connected {
-                self.vouch(&map, now);
+                self.presume_alive(&map, now);
             }
-            self.adopt(map, now);
+            self.adopt_map(map, now);
         }
-        if news || connected != was_connected {
-            self.next_beat = now;
+        if is_new_run || connected != was_connected {
+            self.next_heartbeat = now;
         }
         Ok(())
     }
 
-    /// What is due at `now`. Call it after every beat that came in, and at least once in a pulse.
+    /// Returns the actions that are due at `now`. Call it after every received heartbeat, and at
+    /// least once per heartbeat interval.
     pub fn tick(&mut self, now: Duration) -> Vec<Action> {
-        self.forgive_own_pause(now);
-        self.settle(now);
-        if self.leads(now) {
-            self.lead(now);
+        self.compensate_for_local_pause(now);
+        self.finish_joining_if_ready(now);
+        if self.is_coordinator(now) {
+            self.update_map(now);
         }
         let mut actions = Vec::new();
-        if let Some(plan) = self.plan(now).cloned()
+        if let Some(plan) = self.current_plan(now).cloned()
             && self.loaded.as_ref() != Some(&plan)
         {
             actions.push(Action::Load(plan));
         }
-        if now >= self.next_beat {
-            actions.push(Action::Send(self.beat(now)));
-            self.next_beat = now + limits::PULSE;
+        if now >= self.next_heartbeat {
+            actions.push(Action::Send(self.build_heartbeat(now)));
+            self.next_heartbeat = now + limits::HEARTBEAT_INTERVAL;
         }
         actions
     }
 
-    /// The rules of `plan` are in force.
-    pub fn loaded(&mut self, plan: Plan, now: Duration) {
+    /// Records that the rules of `plan` are in effect.
+    pub fn set_loaded(&mut self, plan: Plan, now: Duration) {
         if self
             .loaded
             .as_ref()
             .is_none_or(|old| old.stamp != plan.stamp)
         {
-            self.next_beat = now;
+            self.next_heartbeat = now;
         }
         self.loaded = Some(plan);
     }
 
-    /// Is the application here ready and open? Without it this server gets no new connections.
+    /// Sets whether the local application is ready and open to clients. If it is not, this server
+    /// receives no new connections.
     pub fn set_up(&mut self, up: bool, now: Duration) {
         if self.up != up {
             self.up = up;
-            self.next_beat = now;
+            self.next_heartbeat = now;
         }
     }
 
-    /// An operator's word: server `member` gets no new connections, or gets them again. All servers learn it.
+    /// Drains or undrains `member` on behalf of the operator. Heartbeats propagate the command to
+    /// all servers.
     pub fn drain(&mut self, member: Member, drained: bool, now: Duration) {
-        let number = self.drains.get(&member).map_or(0, |drain| drain.number);
-        self.learn(Drain {
+        let heartbeat_number = self.drains.get(&member).map_or(0, |drain| drain.number);
+        self.merge_drain(DrainCommand {
             member,
-            number: number.saturating_add(1),
+            number: heartbeat_number.saturating_add(1),
             drained,
         });
-        self.next_beat = now;
+        self.next_heartbeat = now;
     }
 
-    /// This server is about to stop: the beat that says so.
-    pub fn leave(&mut self, now: Duration) -> Beat {
+    /// Marks this server as stopping, and returns the heartbeat that announces it.
+    pub fn leave(&mut self, now: Duration) -> FarmHeartbeat {
         self.leaving = true;
-        self.beat(now)
+        self.build_heartbeat(now)
     }
 
-    /// The map that is followed.
-    pub fn map(&self) -> Option<&Map> {
+    /// Returns the adopted map, if any.
+    pub fn map(&self) -> Option<&MembershipMap> {
         self.map.as_ref()
     }
 
-    /// The plan whose rules are loaded.
-    pub fn in_force(&self) -> Option<&Plan> {
+    /// Returns the plan whose rules are loaded, if any.
+    pub fn loaded_plan(&self) -> Option<&Plan> {
         self.loaded.as_ref()
     }
 
-    /// Does an operator want no new connections on `member`?
+    /// Returns true if an operator has drained `member`.
     pub fn is_drained(&self, member: Member) -> bool {
         self.drains.get(&member).is_some_and(|drain| drain.drained)
     }
 
-    /// How this server sees `member`, and why its beats are refused.
+    /// Returns the state of `member` as seen from this server, with the reason if its heartbeats
+    /// are rejected.
     pub fn view(&self, member: Member, now: Duration) -> (View, Option<&str>) {
         if member == self.me {
-            let seated = self.map.as_ref().is_some_and(|map| self.seated(map));
+            let is_listed = self.map.as_ref().is_some_and(|map| self.is_in_map(map));
             return (
                 if self.leaving {
                     View::Leaving
-                } else if seated {
+                } else if is_listed {
                     View::Member
                 } else {
                     View::Joining
@@ -278,70 +299,73 @@ impl Membership {
         let in_map = self
             .map
             .as_ref()
-            .and_then(|map| map.seat(member))
-            .is_some_and(|seat| seat.run == peer.run);
+            .and_then(|map| map.entry_of(member))
+            .is_some_and(|entry| entry.run == peer.run);
         let view = match peer {
             Peer {
-                refused: Some(why), ..
-            } => return (View::Refused, Some(why)),
-            _ if !self.hears(member, now) => View::Lost,
+                reject_reason: Some(reason),
+                ..
+            } => return (View::Refused, Some(reason)),
+            _ if !self.is_reachable(member, now) => View::Lost,
             Peer { leaving: true, .. } => View::Leaving,
-            Peer { hears, .. } if !hears.has(self.me) => View::OneWay,
+            Peer { reachable, .. } if !reachable.contains(self.me) => View::OneWay,
             _ if in_map => View::Member,
             _ => View::Joining,
         };
         (view, None)
     }
 
-    fn learn(&mut self, drain: Drain) {
+    fn merge_drain(&mut self, drain: DrainCommand) {
         let known = self
             .drains
             .entry(drain.member)
-            .or_insert(Drain { number: 0, ..drain });
-        // Of two words given at once on two servers, "drain" holds on all.
+            .or_insert(DrainCommand { number: 0, ..drain });
+        // If a drain and an undrain are issued concurrently on two servers, the drain wins
+        // everywhere.
         if (drain.number, drain.drained) > (known.number, known.drained) {
             *known = drain;
         }
     }
 
-    fn hears(&self, member: Member, now: Duration) -> bool {
-        let heard = self.peers.get(&member).and_then(|peer| peer.heard);
-        heard.is_some_and(|heard| now.saturating_sub(heard) < self.settings.lost_after)
+    fn is_reachable(&self, member: Member, now: Duration) -> bool {
+        let last_seen = self.peers.get(&member).and_then(|peer| peer.last_seen);
+        last_seen.is_some_and(|last_seen| now.saturating_sub(last_seen) < self.settings.lost_after)
     }
 
-    /// Beats pass in both directions, and it does not stop.
-    fn connected(&self, member: Member, now: Duration) -> bool {
-        self.hears(member, now)
+    /// Returns true if heartbeats pass in both directions and the peer is not leaving.
+    fn is_connected(&self, member: Member, now: Duration) -> bool {
+        self.is_reachable(member, now)
             && self
                 .peers
                 .get(&member)
-                .is_some_and(|peer| peer.hears.has(self.me) && !peer.leaving)
+                .is_some_and(|peer| peer.reachable.contains(self.me) && !peer.leaving)
     }
 
-    fn all_connected(&self, now: Duration) -> Members {
+    fn connected_peers(&self, now: Duration) -> Members {
         self.peers
             .keys()
             .copied()
-            .filter(|member| self.connected(*member, now))
+            .filter(|member| self.is_connected(*member, now))
             .collect()
     }
 
-    /// When two halves find each other, not all of them are heard at once; none is to be left out meanwhile.
-    fn vouch(&mut self, map: &Map, now: Duration) {
+    /// Presumes the servers in `map` alive for `lost_after`. When a partition heals, heartbeats do
+    /// not arrive from all servers at once, and none may be dropped from the map meanwhile.
+    fn presume_alive(&mut self, map: &MembershipMap, now: Duration) {
         let until = now + self.settings.lost_after;
-        for seat in map.seats.iter().filter(|seat| seat.member != self.me) {
-            let serving = map.serving.has(seat.member);
-            // An older map may know an older run.
+        for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
+            let serving = map.serving.contains(entry.member);
+            // An older map may list an earlier run.
             if self
-                .vouched
-                .get(&seat.member)
+                .presumed
+                .get(&entry.member)
                 .is_none_or(|known| known.stamp <= map.stamp || known.until <= now)
             {
-                self.vouched.insert(
-                    seat.member,
-                    Vouched {
+                self.presumed.insert(
+                    entry.member,
+                    PresumedMember {
                         stamp: map.stamp,
-                        run: seat.run,
+                        run: entry.run,
                         serving,
                         until,
                     },
@@ -350,157 +374,172 @@ impl Membership {
         }
     }
 
-    /// The same for those whom another server has just let in: they are to be heard here before they can be lost.
-    fn vouch_for_new(&mut self, map: &Map, now: Duration) {
+    /// Presumes alive the servers that another coordinator has just admitted, so that they are not
+    /// declared lost before their first heartbeat arrives.
+    fn presume_new_members_alive(&mut self, map: &MembershipMap, now: Duration) {
         if map.stamp.by.0 == self.me {
             return;
         }
-        let known = |seat: &Seat| {
+        let known = |entry: &MapEntry| {
             self.map
                 .as_ref()
-                .and_then(|old| old.seat(seat.member))
-                .is_some_and(|old| old.run == seat.run)
+                .and_then(|old| old.entry_of(entry.member))
+                .is_some_and(|old| old.run == entry.run)
         };
         let mut new = map.clone();
-        new.seats.retain(|seat| !known(seat));
-        self.vouch(&new, now);
+        new.seats.retain(|entry| !known(entry));
+        self.presume_alive(&new, now);
     }
 
-    /// Vouched for, and not heard to leave.
-    fn counted_on(&self, member: Member, now: Duration) -> Option<&Vouched> {
-        let peer = self.peers.get(&member).filter(|_| self.hears(member, now));
-        // What it says itself later counts more; an earlier word may be that of an earlier run.
-        let later = |peer: &Peer, vouched: &Vouched| {
-            peer.heard
-                .is_some_and(|heard| heard + self.settings.lost_after > vouched.until)
+    /// Returns the presumption for `member`, unless it has expired or a heartbeat contradicts it.
+    fn presumption_for(&self, member: Member, now: Duration) -> Option<&PresumedMember> {
+        let peer = self
+            .peers
+            .get(&member)
+            .filter(|_| self.is_reachable(member, now));
+        // A heartbeat from a different run overrides the presumption only if it arrived later. An
+        // earlier one may come from a previous run.
+        let later = |peer: &Peer, presumed: &PresumedMember| {
+            peer.last_seen
+                .is_some_and(|last_seen| last_seen + self.settings.lost_after > presumed.until)
         };
-        let denied = |vouched: &Vouched| {
+        let is_contradicted = |presumed: &PresumedMember| {
             peer.is_some_and(|peer| {
-                if peer.run == vouched.run {
+                if peer.run == presumed.run {
                     peer.leaving
                 } else {
-                    later(peer, vouched)
+                    later(peer, presumed)
                 }
             })
         };
-        self.vouched
+        self.presumed
             .get(&member)
-            .filter(|vouched| now < vouched.until && !denied(vouched))
+            .filter(|presumed| now < presumed.until && !is_contradicted(presumed))
     }
 
-    /// After a pause of our own, others are not silent: their beats are still in the socket.
-    fn forgive_own_pause(&mut self, now: Duration) {
+    /// Compensates for a pause of this process. The peers were not silent, because their heartbeats
+    /// are still queued in the socket.
+    fn compensate_for_local_pause(&mut self, now: Duration) {
         let pause = now.saturating_sub(self.last_tick);
         if pause > self.settings.lost_after / 2 {
-            for heard in self
+            for last_seen in self
                 .peers
                 .values_mut()
-                .filter_map(|peer| peer.heard.as_mut())
+                .filter_map(|peer| peer.last_seen.as_mut())
             {
-                *heard += pause;
+                *last_seen += pause;
             }
         }
         self.last_tick = now;
     }
 
-    /// A server that has just started listens first: it may be the only one that does not know the map.
-    fn settle(&mut self, now: Duration) {
-        let alone = || {
+    /// Ends the joining phase when possible. A server that has just started listens first, because
+    /// it may be the only one without the current map.
+    fn finish_joining_if_ready(&mut self, now: Duration) {
+        let has_no_joined_peer = || {
             !self
-                .all_connected(now)
+                .connected_peers(now)
                 .iter()
                 .any(|member| !self.peers[&member].joining)
         };
         let waited = now.saturating_sub(self.started) >= self.settings.lost_after;
         if self.joining
-            && (self.map.as_ref().is_some_and(|map| self.seated(map)) || waited && alone())
+            && (self.map.as_ref().is_some_and(|map| self.is_in_map(map))
+                || waited && has_no_joined_peer())
         {
             self.joining = false;
-            self.next_beat = now;
+            self.next_heartbeat = now;
         }
     }
 
-    fn seated(&self, map: &Map) -> bool {
-        map.seat(self.me).is_some_and(|seat| seat.run == self.run)
+    fn is_in_map(&self, map: &MembershipMap) -> bool {
+        map.entry_of(self.me)
+            .is_some_and(|entry| entry.run == self.run)
     }
 
-    /// The lowest settled server among this one and its direct connections.
-    fn lowest(&self, now: Duration) -> Option<Member> {
-        let mine = (!self.joining && !self.leaving).then_some(self.me);
+    /// Returns the lowest-numbered server that has finished joining, among this one and its
+    /// connected peers.
+    fn lowest_joined(&self, now: Duration) -> Option<Member> {
+        let local = (!self.joining && !self.leaving).then_some(self.me);
         let settled = self
-            .all_connected(now)
+            .connected_peers(now)
             .iter()
             .filter(|member| !self.peers[member].joining);
-        settled.chain(mine).min()
+        settled.chain(local).min()
     }
 
-    /// Does this server make maps? Not where one that it talks with talks with a lower one: two servers that
-    /// hear others and not each other would make maps against each other for ever.
-    fn leads(&self, now: Duration) -> bool {
-        let theirs = self
-            .all_connected(now)
+    /// Returns true if this server creates the maps. It does not if a connected peer reports a
+    /// lower-numbered server. Otherwise, two servers that reach a third but not each other would
+    /// create competing maps forever.
+    fn is_coordinator(&self, now: Duration) -> bool {
+        let peer_lowest = self
+            .connected_peers(now)
             .iter()
             .filter_map(|member| self.peers[&member].lowest);
-        !self.joining && !self.leaving && theirs.chain(self.lowest(now)).min() == Some(self.me)
+        !self.joining
+            && !self.leaving
+            && peer_lowest.chain(self.lowest_joined(now)).min() == Some(self.me)
     }
 
-    fn lead(&mut self, now: Duration) {
-        let connected = self.all_connected(now).with(self.me);
-        let vouched = self
-            .vouched
+    fn update_map(&mut self, now: Duration) {
+        let connected = self.connected_peers(now).with(self.me);
+        let presumed = self
+            .presumed
             .keys()
             .copied()
-            .filter(|member| self.counted_on(*member, now).is_some());
-        let live: Members = connected.iter().chain(vouched).collect();
-        let counted_on = |member: Member| {
-            self.counted_on(member, now)
-                .filter(|_| !connected.has(member))
+            .filter(|member| self.presumption_for(*member, now).is_some());
+        let live: Members = connected.iter().chain(presumed).collect();
+        let presumption_for = |member: Member| {
+            self.presumption_for(member, now)
+                .filter(|_| !connected.contains(member))
         };
         let serves = |member: &Member| {
-            counted_on(*member).map_or_else(|| self.serves(*member), |vouched| vouched.serving)
+            presumption_for(*member)
+                .map_or_else(|| self.is_serving(*member), |presumed| presumed.serving)
         };
         let serving: Members = live.iter().filter(serves).collect();
         let old = self.map.clone().unwrap_or_default();
         let arp = old
             .arp
-            .filter(|member| live.has(*member))
+            .filter(|member| live.contains(*member))
             .or(serving.lowest())
             .or(live.lowest());
-        let run_of = |member: Member| match counted_on(member) {
-            Some(vouched) => vouched.run,
+        let run_of = |member: Member| match presumption_for(member) {
+            Some(presumed) => presumed.run,
             None if member == self.me => self.run,
             None => self.peers[&member].run,
         };
         let epoch = old.stamp.epoch + 1;
-        let seat = |member: Member| {
+        let entry = |member: Member| {
             let run = run_of(member);
-            Seat {
+            MapEntry {
                 member,
                 run,
                 joined: self.joined.get(&(member, run)).copied().unwrap_or(epoch),
             }
         };
-        let seats: Vec<Seat> = live.iter().map(seat).collect();
-        if (old.arp, old.serving, &old.seats) == (arp, serving, &seats) || epoch > limits::EPOCH {
+        let seats: Vec<MapEntry> = live.iter().map(entry).collect();
+        if (old.arp, old.serving, &old.seats) == (arp, serving, &seats) || epoch > limits::MAX_EPOCH
+        {
             return;
         }
-        let stamp = Stamp {
+        let stamp = MapVersion {
             epoch,
             by: Reverse(self.me),
         };
-        self.adopt(
-            Map {
+        self.adopt_map(
+            MembershipMap {
                 stamp,
                 arp,
                 serving,
                 seats,
-                former: self.former.clone(),
+                former: self.past_distributions.clone(),
             },
             now,
         );
     }
 
-    fn serves(&self, member: Member) -> bool {
+    fn is_serving(&self, member: Member) -> bool {
         let up = if member == self.me {
             self.up
         } else {
@@ -509,92 +548,110 @@ impl Membership {
         up && !self.is_drained(member) && self.settings.can_serve(member)
     }
 
-    /// Follows `map` when it is newer.
-    fn adopt(&mut self, map: Map, now: Duration) {
-        remember(&mut self.former, &map, limits::FORMER);
-        for seat in &map.seats {
+    /// Merges the history in `map`, and adopts the map if it is newer.
+    fn adopt_map(&mut self, map: MembershipMap, now: Duration) {
+        record_distributions(
+            &mut self.past_distributions,
+            &map,
+            limits::MAX_PAST_DISTRIBUTIONS,
+        );
+        for entry in &map.seats {
             let known = self
                 .joined
-                .entry((seat.member, seat.run))
-                .or_insert(seat.joined);
-            *known = seat.joined.min(*known);
+                .entry((entry.member, entry.run))
+                .or_insert(entry.joined);
+            *known = entry.joined.min(*known);
         }
-        // Runs that were not heard here yet are known from the map only.
+        // Runs from which no heartbeat has arrived yet are known only from the map.
         let (peers, run) = (&self.peers, self.run);
         let current =
-            |member: Member, of: u64| of == peers.get(&member).map_or(run, |peer| peer.run);
-        self.joined.retain(|(member, of), _| {
-            current(*member, *of) || map.seat(*member).is_some_and(|seat| seat.run == *of)
+            |member: Member, run_id: u64| run_id == peers.get(&member).map_or(run, |peer| peer.run);
+        self.joined.retain(|(member, run_id), _| {
+            current(*member, *run_id)
+                || map
+                    .entry_of(*member)
+                    .is_some_and(|entry| entry.run == *run_id)
         });
         if self.map.as_ref().is_none_or(|old| map.stamp > old.stamp)
-            && !self.waits_for_better(&map, now)
+            && !self.should_defer_map(&map, now)
         {
-            self.vouch_for_new(&map, now);
+            self.presume_new_members_alive(&map, now);
             self.map = Some(map);
-            self.adopted = now;
-            self.left_out = None;
-            self.next_beat = now;
+            self.adopted_at = now;
+            self.omitted_since = None;
+            self.next_heartbeat = now;
         }
     }
 
-    /// A map of the other half of a split farm does not know this server, and gives its connections to others. The
-    /// one that makes maps hears this server now, and is given the time to make the next one.
-    fn waits_for_better(&mut self, map: &Map, now: Duration) -> bool {
-        if self.seated(map)
-            || !self.map.as_ref().is_some_and(|map| self.seated(map))
-            || self.leads(now)
+    /// Returns true if adopting `map` should be deferred. A map from the other half of a partition
+    /// omits this server and assigns its connections to others. The coordinator can now reach this
+    /// server, so it gets `lost_after` to create a corrected map.
+    fn should_defer_map(&mut self, map: &MembershipMap, now: Duration) -> bool {
+        if self.is_in_map(map)
+            || !self.map.as_ref().is_some_and(|map| self.is_in_map(map))
+            || self.is_coordinator(now)
         {
             return false;
         }
-        let since = *self.left_out.get_or_insert(now);
+        let since = *self.omitted_since.get_or_insert(now);
         now.saturating_sub(since) < self.settings.lost_after
     }
 
-    fn plan(&mut self, now: Duration) -> Option<&Plan> {
+    fn current_plan(&mut self, now: Duration) -> Option<&Plan> {
         let map = self.map.as_ref()?;
-        let known = self.known(map, now);
-        let made_from = |planned: &&(Map, Vec<Former>, Known, Plan)| {
-            planned.0 == *map && planned.1 == self.former && planned.2 == known
-        };
-        if self.planned.as_ref().filter(made_from).is_none() {
-            let plan = Plan::new(&self.shares, map, &self.former, self.me, known.clone());
-            self.planned = Some((map.clone(), self.former.clone(), known, plan));
+        let known = self.plan_inputs(map, now);
+        let has_same_inputs =
+            |cached_plan: &&(MembershipMap, Vec<PastDistribution>, PeerKnowledge, Plan)| {
+                cached_plan.0 == *map
+                    && cached_plan.1 == self.past_distributions
+                    && cached_plan.2 == known
+            };
+        if self.cached_plan.as_ref().filter(has_same_inputs).is_none() {
+            let plan = Plan::new(
+                &self.shares,
+                map,
+                &self.past_distributions,
+                self.me,
+                known.clone(),
+            );
+            self.cached_plan = Some((map.clone(), self.past_distributions.clone(), known, plan));
         }
-        self.planned.as_ref().map(|(.., plan)| plan)
+        self.cached_plan.as_ref().map(|(.., plan)| plan)
     }
 
-    fn known(&self, map: &Map, now: Duration) -> Known {
-        let mut known = Known {
-            seated: self.seated(map),
+    fn plan_inputs(&self, map: &MembershipMap, now: Duration) -> PeerKnowledge {
+        let mut known = PeerKnowledge {
+            is_in_map: self.is_in_map(map),
             macs: BTreeMap::new(),
-            dropped: Members::NONE,
+            released: Members::NONE,
         };
-        // Who is not heard here is heard by the one that made the map, and has had the time to load it.
-        let overdue = now.saturating_sub(self.adopted) >= self.settings.lost_after;
-        for seat in map.seats.iter().filter(|seat| seat.member != self.me) {
+        // A server that is unreachable from here is reachable from the coordinator, and has had
+        // time to load the map.
+        let overdue = now.saturating_sub(self.adopted_at) >= self.settings.lost_after;
+        for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
             let peer = self
                 .peers
-                .get(&seat.member)
-                .filter(|peer| peer.run == seat.run);
+                .get(&entry.member)
+                .filter(|peer| peer.run == entry.run);
             if let Some(peer) = peer.filter(|peer| peer.macs.len() == self.macs.len()) {
-                known.macs.insert(seat.member, peer.macs.clone());
+                known.macs.insert(entry.member, peer.macs.clone());
             }
             let loaded = peer.is_some_and(|peer| peer.loaded >= map.stamp);
-            if loaded || overdue && !self.hears(seat.member, now) {
-                known.dropped = known.dropped.with(seat.member);
+            if loaded || overdue && !self.is_reachable(entry.member, now) {
+                known.released = known.released.with(entry.member);
             }
         }
         known
     }
 
-    fn beat(&mut self, now: Duration) -> Beat {
-        self.number += 1;
-        Beat {
+    fn build_heartbeat(&mut self, now: Duration) -> FarmHeartbeat {
+        self.heartbeat_number += 1;
+        FarmHeartbeat {
             version: VERSION,
             digest: self.settings.digest(),
             from: self.me,
             run: self.run,
-            number: self.number,
+            number: self.heartbeat_number,
             joining: self.joining,
             leaving: self.leaving,
             up: self.up,
@@ -602,13 +659,13 @@ impl Membership {
                 .peers
                 .keys()
                 .copied()
-                .filter(|member| self.hears(*member, now))
+                .filter(|member| self.is_reachable(*member, now))
                 .collect(),
-            lowest: self.lowest(now),
+            lowest: self.lowest_joined(now),
             loaded: self
                 .loaded
                 .as_ref()
-                .map_or(Stamp::default(), |plan| plan.stamp),
+                .map_or(MapVersion::default(), |plan| plan.stamp),
             macs: self.macs.clone(),
             drains: self.drains.values().copied().collect(),
             map: self.map.clone(),
@@ -617,36 +674,38 @@ impl Membership {
 }
 
 impl Peer {
-    /// While one run is heard, a beat of another one is a late one of an earlier run.
-    fn is_newer(&self, beat: &Beat, now: Duration) -> bool {
-        if beat.run == self.run {
-            return beat.number > self.number;
+    /// Returns true if the heartbeat is newer than the last one. While one run is active, a
+    /// heartbeat from a different run is treated as a delayed one from an earlier run.
+    fn is_newer(&self, heartbeat: &FarmHeartbeat, now: Duration) -> bool {
+        if heartbeat.run == self.run {
+            return heartbeat.number > self.heartbeat_number;
         }
         let silent = self
-            .heard
-            .is_none_or(|heard| now.saturating_sub(heard) >= limits::RUN_SILENT);
-        silent && !self.past_runs.contains(&beat.run)
+            .last_seen
+            .is_none_or(|last_seen| now.saturating_sub(last_seen) >= limits::NEW_RUN_SILENCE);
+        silent && !self.past_runs.contains(&heartbeat.run)
     }
 
-    /// Is there something in it that must not wait for the next pulse?
-    fn take(&mut self, beat: &Beat, now: Duration) -> bool {
-        let news = self.heard.is_none() || beat.run != self.run;
-        if beat.run != self.run && self.heard.is_some() {
+    /// Records the heartbeat. Returns true if it is the first of its run, which requires an
+    /// immediate heartbeat in response.
+    fn record_heartbeat(&mut self, heartbeat: &FarmHeartbeat, now: Duration) -> bool {
+        let is_new_run = self.last_seen.is_none() || heartbeat.run != self.run;
+        if heartbeat.run != self.run && self.last_seen.is_some() {
             self.past_runs.push_front(self.run);
             self.past_runs.truncate(limits::PAST_RUNS);
         }
-        self.heard = Some(now);
-        self.run = beat.run;
-        self.number = beat.number;
-        self.joining = beat.joining;
-        self.leaving = beat.leaving;
-        self.up = beat.up;
-        self.hears = beat.hears;
-        self.lowest = beat.lowest;
-        self.loaded = beat.loaded;
-        self.macs.clone_from(&beat.macs);
-        self.refused = None;
-        news
+        self.last_seen = Some(now);
+        self.run = heartbeat.run;
+        self.heartbeat_number = heartbeat.number;
+        self.joining = heartbeat.joining;
+        self.leaving = heartbeat.leaving;
+        self.up = heartbeat.up;
+        self.reachable = heartbeat.hears;
+        self.lowest = heartbeat.lowest;
+        self.loaded = heartbeat.loaded;
+        self.macs.clone_from(&heartbeat.macs);
+        self.reject_reason = None;
+        is_new_run
     }
 }
 

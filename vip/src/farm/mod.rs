@@ -1,13 +1,21 @@
-//! A farm: one service on several servers behind one address, without a load balancer. Every server has the
-//! address; one answers ARP and sends each client's frames on to the server whose share the client is in; answers
-//! go to the client directly. `docs/farm.md` tells it from the outside.
+//! Farms: one service on several servers behind one address, without a load balancer.
 //!
-//! Pure: [`share`] (who serves a client), [`membership`] and [`plan`] (who is there, who does what),
-//! [`rules`] (the filter's text), [`beat`] (what servers tell each other). Shells: [`filter`] (nft), `host`
-//! (addresses and frames, and what others do to them). [`Farm`] puts them together.
+//! Every server has the address. One of them responds to ARP and forwards each client's frames to
+//! the server that owns the client's share. Responses go directly to the client. See `docs/farm.md`
+//! for the administrator's view.
+//!
+//! Modules without I/O:
+//!
+//! - [`share`] assigns clients to servers.
+//! - [`membership`] and [`plan`] track the live servers and their duties.
+//! - [`rules`] generates the nftables ruleset.
+//! - [`heartbeat`] defines the messages between servers.
+//!
+//! [`filter`] runs `nft`, and `host` manages and monitors addresses and sends announcements.
+//! [`Farm`] combines them all.
 
-pub mod beat;
 pub mod filter;
+pub mod heartbeat;
 mod host;
 pub mod limits;
 pub mod membership;
@@ -18,6 +26,6 @@ pub mod settings;
 pub mod share;
 
 pub use filter::FarmError;
-pub use runtime::{Farm, FarmStatus, ServerStatus, Whose};
+pub use runtime::{ClientAssignment, Farm, FarmStatus, ServerStatus};
 pub use settings::{Affinity, Protocol, Rule, Server, Settings, SettingsError, VirtualAddress};
 pub use share::Mode;

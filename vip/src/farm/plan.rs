@@ -1,84 +1,96 @@
-//! What one server's filter is to do, worked out from the map: pure.
+//! Computes the filter plan of one server from the membership map. This module performs no I/O.
 //!
-//! A bucket has an owner, who gets new connections, and possibly *former* owners: living servers that had it
-//! under an earlier distribution and may still hold connections in it. Only where there are none, a packet of an
-//! unknown connection is certainly nobody's, and the owner's kernel may answer it with RST.
+//! A bucket has an owner, which receives new connections, and possibly *previous* owners: live
+//! servers that owned it under an earlier distribution and may still have connections in it. Only
+//! in a bucket without previous owners is a packet of an unknown connection certain to belong to no
+//! other server, so that the owner's kernel may reply with RST.
 
-use super::beat::{Former, Mac, Map, Stamp};
+use super::heartbeat::{Mac, MapVersion, MembershipMap, PastDistribution};
 use super::limits::BUCKETS;
 use super::share::Shares;
 use super::share::{Member, Members};
 use std::collections::BTreeMap;
 
-/// Neighbouring buckets that are treated alike.
+/// A range of adjacent buckets with the same current and previous owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
-    /// First bucket.
+pub struct BucketRange {
+    /// The first bucket.
     pub from: u32,
-    /// Last bucket.
+    /// The last bucket (inclusive).
     pub to: u32,
-    /// Who gets new connections; nobody when nobody serves.
+    /// The server that receives new connections, or `None` if no server is serving.
     pub owner: Option<Member>,
-    /// Who else may have old ones.
-    pub former: Members,
+    /// The other servers that may still have connections in this range.
+    pub previous: Members,
 }
 
-/// What a server's filter does.
+/// The input from which the filter rules of one server are generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The map's.
-    pub stamp: Stamp,
+    /// The version of the map from which the plan was computed.
+    pub stamp: MapVersion,
     /// This server.
-    pub me: Member,
-    /// The other living servers, each with its MAC address for each virtual address.
+    pub local_member: Member,
+    /// The other live servers, each with its MAC address for each virtual address.
     pub others: BTreeMap<Member, Vec<Mac>>,
-    /// Since which epoch each living server is in the farm: another one than before means another run of it.
+    /// The epoch in which each live server joined the farm. A changed value means that the server
+    /// has restarted.
     pub joined: BTreeMap<Member, u64>,
-    /// Does this server answer ARP?
-    pub arp: bool,
-    /// All buckets that somebody has or had, in order.
-    pub runs: Vec<Run>,
-    /// Buckets, first to last, in which this server takes new connections: its own, without those that
-    /// somebody else might still take.
+    /// True if this server responds to ARP requests for the virtual addresses.
+    pub answers_arp: bool,
+    /// All buckets that have a current or previous owner, in ascending order.
+    pub ranges: Vec<BucketRange>,
+    /// The inclusive bucket ranges in which this server accepts new connections: its own buckets,
+    /// except those in which another server might still accept them.
     pub accepting: Vec<(u32, u32)>,
 }
 
-/// What is known of the others when a plan is made.
+/// The local view of the farm's servers at the time a plan is computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
-    /// Is this run of this server in the map? Otherwise it takes nothing and answers no ARP, whatever the map
-    /// gives to its number.
-    pub seated: bool,
-    /// MAC addresses of living servers.
+pub struct PeerKnowledge {
+    /// True if this incarnation of the server is in the map. Otherwise it accepts no connections
+    /// and does not respond to ARP, whatever the map assigns to its number.
+    pub is_in_map: bool,
+    /// The MAC addresses of the live servers.
     pub macs: BTreeMap<Member, Vec<Mac>>,
-    /// Those that have loaded the map's rules: they have dropped what is not theirs any more.
-    pub dropped: Members,
+    /// The servers that have loaded the rules for this map and have therefore released the buckets
+    /// that they no longer own.
+    pub released: Members,
 }
 
 impl Plan {
-    /// `former` is what this server knows of earlier distributions, more than what the map says perhaps.
-    pub fn new(shares: &Shares, map: &Map, former: &[Former], me: Member, known: Known) -> Plan {
-        let reachable: Members = known.macs.keys().copied().chain([me]).collect();
-        let mut others = known.macs;
-        others.remove(&me);
-        let runs = runs(shares, map, former);
-        // Also for those that cannot be reached from here: others may send them frames.
-        let waiting = |run: &Run| {
-            run.former
+    /// Computes the plan of server `local_member`. `previous` holds the earlier distributions known
+    /// to this server, which may be more than the map lists.
+    pub fn new(
+        shares: &Shares,
+        map: &MembershipMap,
+        previous: &[PastDistribution],
+        local_member: Member,
+        peers: PeerKnowledge,
+    ) -> Plan {
+        let reachable: Members = peers.macs.keys().copied().chain([local_member]).collect();
+        let mut others = peers.macs;
+        others.remove(&local_member);
+        let ranges = compute_ranges(shares, map, previous);
+        // Wait even for servers that are unreachable from here, because other servers may send
+        // frames to them.
+        let awaits_release = |range: &BucketRange| {
+            range
+                .previous
                 .iter()
-                .any(|member| member != me && !known.dropped.has(member))
+                .any(|member| member != local_member && !peers.released.contains(member))
         };
-        let mine = runs
-            .iter()
-            .filter(|run| known.seated && run.owner == Some(me) && !waiting(run));
+        let owned_ranges = ranges.iter().filter(|range| {
+            peers.is_in_map && range.owner == Some(local_member) && !awaits_release(range)
+        });
         let mut accepting: Vec<(u32, u32)> = Vec::new();
-        for run in mine {
+        for range in owned_ranges {
             match accepting.last_mut() {
-                Some((_, to)) if *to + 1 == run.from => *to = run.to,
-                _ => accepting.push((run.from, run.to)),
+                Some((_, to)) if *to + 1 == range.from => *to = range.to,
+                _ => accepting.push((range.from, range.to)),
             }
         }
-        let runs = within(&runs, reachable);
+        let ranges = restrict_to_reachable(&ranges, reachable);
         let joined = map
             .seats
             .iter()
@@ -87,85 +99,96 @@ impl Plan {
         Plan {
             joined,
             stamp: map.stamp,
-            me,
+            local_member,
             others,
-            arp: known.seated && map.arp == Some(me),
-            runs,
+            answers_arp: peers.is_in_map && map.arp == Some(local_member),
+            ranges,
             accepting,
         }
     }
 
-    /// The owner of a bucket.
+    /// Returns the owner of `bucket`, or `None` if it has none.
     pub fn owner(&self, bucket: u32) -> Option<Member> {
-        self.runs
+        self.ranges
             .iter()
-            .find(|run| (run.from..=run.to).contains(&bucket))
-            .and_then(|run| run.owner)
+            .find(|range| (range.from..=range.to).contains(&bucket))
+            .and_then(|range| range.owner)
     }
 }
 
-fn runs(shares: &Shares, map: &Map, former: &[Former]) -> Vec<Run> {
+fn compute_ranges(
+    shares: &Shares,
+    map: &MembershipMap,
+    previous: &[PastDistribution],
+) -> Vec<BucketRange> {
     let owners = shares.owners(map.serving);
-    let mut had = vec![Members::NONE; BUCKETS as usize];
-    for old in former {
-        // Of those that served then, only the runs that still live count.
-        let lives = |member: Member| {
-            map.seat(member)
+    let mut previous_owners = vec![Members::NONE; BUCKETS as usize];
+    for old in previous {
+        // Of the servers that were serving then, only those that have not restarted since still
+        // have connections.
+        let is_same_incarnation = |member: Member| {
+            map.entry_of(member)
                 .is_some_and(|seat| seat.joined <= old.epoch)
         };
-        if old.serving.iter().any(lives) {
-            for (had, owner) in had.iter_mut().zip(shares.owners(old.serving)) {
-                if let Some(member) = owner.filter(|member| lives(*member)) {
-                    *had = had.with(member);
+        if old.serving.iter().any(is_same_incarnation) {
+            for (previous_owners, owner) in
+                previous_owners.iter_mut().zip(shares.owners(old.serving))
+            {
+                if let Some(member) = owner.filter(|member| is_same_incarnation(*member)) {
+                    *previous_owners = previous_owners.with(member);
                 }
             }
         }
     }
-    let each = (0_u32..).zip(owners.into_iter().zip(had));
-    join(each.map(|(bucket, (owner, had))| {
-        let former = owner.map_or(had, |owner| had.without(owner));
-        Run {
+    let buckets = (0_u32..).zip(owners.into_iter().zip(previous_owners));
+    merge_ranges(buckets.map(|(bucket, (owner, previous_owners))| {
+        let previous = owner.map_or(previous_owners, |owner| previous_owners.without(owner));
+        BucketRange {
             from: bucket,
             to: bucket,
             owner,
-            former,
+            previous,
         }
     }))
 }
 
-/// The same for a server that can send frames to `reachable` only.
-fn within(runs: &[Run], reachable: Members) -> Vec<Run> {
-    let owner = |run: &Run| run.owner.filter(|owner| reachable.has(*owner));
-    join(runs.iter().map(|run| Run {
-        owner: owner(run),
-        former: run.former.and(reachable),
-        ..*run
+/// Restricts the current and previous owners of `ranges` to the `reachable` servers.
+fn restrict_to_reachable(ranges: &[BucketRange], reachable: Members) -> Vec<BucketRange> {
+    let owner = |range: &BucketRange| range.owner.filter(|owner| reachable.contains(*owner));
+    merge_ranges(ranges.iter().map(|range| BucketRange {
+        owner: owner(range),
+        previous: range.previous.intersection(reachable),
+        ..*range
     }))
 }
 
-/// Joins neighbours that are treated alike, and leaves out what is nobody's.
-fn join(parts: impl Iterator<Item = Run>) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::new();
+/// Merges adjacent ranges with the same owners, and omits ranges without any owner.
+fn merge_ranges(parts: impl Iterator<Item = BucketRange>) -> Vec<BucketRange> {
+    let mut ranges: Vec<BucketRange> = Vec::new();
     for part in parts {
-        match runs.last_mut() {
-            Some(run)
-                if run.to + 1 == part.from
-                    && run.owner == part.owner
-                    && run.former == part.former =>
+        match ranges.last_mut() {
+            Some(range)
+                if range.to + 1 == part.from
+                    && range.owner == part.owner
+                    && range.previous == part.previous =>
             {
-                run.to = part.to
+                range.to = part.to
             }
-            _ if part.owner.is_none() && part.former.is_empty() => {}
-            _ => runs.push(part),
+            _ if part.owner.is_none() && part.previous.is_empty() => {}
+            _ => ranges.push(part),
         }
     }
-    runs
+    ranges
 }
 
-/// Adds what `map` says of itself and of the past to `former`; the latest start of each set is kept, of more
-/// than `most` sets the latest.
-pub fn remember(former: &mut Vec<Former>, map: &Map, most: usize) {
-    let itself = Former {
+/// Adds the current and earlier distributions of `map` to `previous`. For each set of servers, the
+/// latest epoch is retained, and only the `max_entries` most recent sets are kept.
+pub fn record_distributions(
+    previous: &mut Vec<PastDistribution>,
+    map: &MembershipMap,
+    max_entries: usize,
+) {
+    let current = PastDistribution {
         serving: map.serving,
         epoch: map.stamp.epoch,
     };
@@ -173,21 +196,21 @@ pub fn remember(former: &mut Vec<Former>, map: &Map, most: usize) {
         .former
         .iter()
         .copied()
-        .chain([itself])
+        .chain([current])
         .filter(|new| !new.serving.is_empty())
     {
-        match former.iter_mut().find(|old| old.serving == new.serving) {
+        match previous.iter_mut().find(|old| old.serving == new.serving) {
             Some(old) => old.epoch = old.epoch.max(new.epoch),
-            None => former.push(new),
+            None => previous.push(new),
         }
     }
-    former.sort_by_key(|old| (std::cmp::Reverse(old.epoch), old.serving));
-    former.truncate(most);
+    previous.sort_by_key(|old| (std::cmp::Reverse(old.epoch), old.serving));
+    previous.truncate(max_entries);
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::beat::Seat;
+    use super::super::heartbeat::MapEntry;
     use super::super::share::Mode;
     use super::*;
     use std::cmp::Reverse;
@@ -200,17 +223,17 @@ mod tests {
         members.iter().copied().collect()
     }
 
-    fn map(epoch: u64, serving: &[Member], seats: &[(Member, u64)]) -> Map {
+    fn map(epoch: u64, serving: &[Member], seats: &[(Member, u64)]) -> MembershipMap {
         let seats = seats
             .iter()
-            .map(|(member, joined)| Seat {
+            .map(|(member, joined)| MapEntry {
                 member: *member,
                 run: 1,
                 joined: *joined,
             })
             .collect();
-        Map {
-            stamp: Stamp {
+        MembershipMap {
+            stamp: MapVersion {
                 epoch,
                 by: Reverse(0),
             },
@@ -221,21 +244,26 @@ mod tests {
         }
     }
 
-    fn plan(map: &Map, former: &[Former], me: Member, dropped: &[Member]) -> Plan {
+    fn plan(
+        map: &MembershipMap,
+        previous: &[PastDistribution],
+        local_member: Member,
+        released: &[Member],
+    ) -> Plan {
         let macs = map
-            .live()
+            .live_members()
             .iter()
             .map(|member| (member, vec![[2, 0, 0, 0, 0, member]]))
             .collect();
         Plan::new(
             &shares(),
             map,
-            former,
-            me,
-            Known {
-                seated: true,
+            previous,
+            local_member,
+            PeerKnowledge {
+                is_in_map: true,
                 macs,
-                dropped: set(dropped),
+                released: set(released),
             },
         )
     }
@@ -245,109 +273,117 @@ mod tests {
     }
 
     #[test]
-    fn without_a_past_everybody_takes_its_own() {
+    fn servers_accept_their_shares_without_history() {
         let map = map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
-        let plans: Vec<Plan> = (0..3).map(|me| plan(&map, &[], me, &[])).collect();
+        let plans: Vec<Plan> = (0..3)
+            .map(|local_member| plan(&map, &[], local_member, &[]))
+            .collect();
         assert_eq!(
             plans.iter().map(|plan| total(&plan.accepting)).sum::<u32>(),
             BUCKETS
         );
-        assert!(plans[0].arp && !plans[1].arp);
-        assert_eq!(plans[0].runs, plans[2].runs);
-        assert!(plans[0].runs.iter().all(|run| run.former.is_empty()));
+        assert!(plans[0].answers_arp && !plans[1].answers_arp);
+        assert_eq!(plans[0].ranges, plans[2].ranges);
+        assert!(
+            plans[0]
+                .ranges
+                .iter()
+                .all(|range| range.previous.is_empty())
+        );
     }
 
-    /// The dead server's connections are nobody's: its share is taken at once, and unknown packets get RST.
+    /// A dead server has no connections, so its share is taken over immediately and unknown packets
+    /// get RST.
     #[test]
-    fn a_dead_servers_share_has_no_past() {
-        let past = [Former {
+    fn dead_servers_share_has_no_previous_owner() {
+        let history = [PastDistribution {
             serving: set(&[0, 1, 2]),
             epoch: 1,
         }];
         let after = map(2, &[0, 1], &[(0, 1), (1, 1)]);
-        let plan = plan(&after, &past, 0, &[]);
-        assert!(plan.runs.iter().all(|run| run.former.is_empty()));
+        let plan = plan(&after, &history, 0, &[]);
+        assert!(plan.ranges.iter().all(|range| range.previous.is_empty()));
         assert!(total(&plan.accepting) > BUCKETS / 2 - BUCKETS / 20);
     }
 
     #[test]
-    fn a_returning_server_waits_until_the_others_have_dropped() {
-        let past = [
-            Former {
+    fn returning_server_waits_for_others_to_release_buckets() {
+        let history = [
+            PastDistribution {
                 serving: set(&[0, 1]),
                 epoch: 2,
             },
-            Former {
+            PastDistribution {
                 serving: set(&[0, 1, 2]),
                 epoch: 1,
             },
         ];
-        let back = map(3, &[0, 1, 2], &[(0, 1), (1, 1), (2, 3)]);
-        let waiting = plan(&back, &past, 2, &[0]);
-        let ready = plan(&back, &past, 2, &[0, 1]);
+        let rejoined = map(3, &[0, 1, 2], &[(0, 1), (1, 1), (2, 3)]);
+        let waiting = plan(&rejoined, &history, 2, &[0]);
+        let ready = plan(&rejoined, &history, 2, &[0, 1]);
         assert!(total(&waiting.accepting) < total(&ready.accepting));
         assert!(total(&ready.accepting).abs_diff(BUCKETS / 3) < BUCKETS / 100);
-        let owned = ready.runs.iter().filter(|run| run.owner == Some(2));
+        let owned = ready.ranges.iter().filter(|range| range.owner == Some(2));
         assert!(
-            owned.clone().count() > 0 && owned.clone().all(|run| run.former.count() == 1),
-            "its connections are elsewhere"
+            owned.clone().count() > 0 && owned.clone().all(|range| range.previous.count() == 1),
+            "the existing connections in its share must be on another server"
         );
-        // Its own earlier run is dead: nothing of the others is in doubt because of it.
+        // Its earlier incarnation is dead, so it is not a previous owner of other servers' buckets.
         assert!(
             ready
-                .runs
+                .ranges
                 .iter()
-                .filter(|run| run.owner != Some(2))
-                .all(|run| run.former.is_empty())
+                .filter(|range| range.owner != Some(2))
+                .all(|range| range.previous.is_empty())
         );
     }
 
     #[test]
-    fn a_drained_server_keeps_what_it_has() {
-        let past = [Former {
+    fn drained_server_keeps_existing_connections() {
+        let history = [PastDistribution {
             serving: set(&[0, 1, 2]),
             epoch: 1,
         }];
         let drained = map(2, &[0, 1], &[(0, 1), (1, 1), (2, 1)]);
-        let plan = plan(&drained, &past, 2, &[0, 1, 2]);
+        let plan = plan(&drained, &history, 2, &[0, 1, 2]);
         assert_eq!(total(&plan.accepting), 0);
-        let doubtful = plan
-            .runs
+        let previously_owned = plan
+            .ranges
             .iter()
-            .filter(|run| run.former.has(2))
-            .map(|run| run.to - run.from + 1)
+            .filter(|range| range.previous.contains(2))
+            .map(|range| range.to - range.from + 1)
             .sum::<u32>();
-        assert!(doubtful.abs_diff(BUCKETS / 3) < BUCKETS / 100);
+        assert!(previously_owned.abs_diff(BUCKETS / 3) < BUCKETS / 100);
     }
 
     #[test]
-    fn who_cannot_be_reached_is_not_sent_to() {
+    fn unreachable_server_owns_no_buckets() {
         let map = map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
-        let known = Known {
-            seated: true,
+        let peers = PeerKnowledge {
+            is_in_map: true,
             macs: BTreeMap::from([(1, vec![[2, 0, 0, 0, 0, 1]])]),
-            dropped: Members::NONE,
+            released: Members::NONE,
         };
-        let plan = Plan::new(&shares(), &map, &[], 0, known);
-        assert!(plan.runs.iter().all(|run| run.owner != Some(2)));
+        let plan = Plan::new(&shares(), &map, &[], 0, peers);
+        assert!(plan.ranges.iter().all(|range| range.owner != Some(2)));
     }
 
     #[test]
-    fn the_past_is_bounded_and_keeps_the_latest() {
-        let mut former = Vec::new();
+    fn history_is_bounded_and_keeps_latest_entries() {
+        let mut previous = Vec::new();
         for epoch in 1..100 {
             let serving = set(&[(epoch % 20) as Member]);
-            remember(
-                &mut former,
-                &Map {
+            record_distributions(
+                &mut previous,
+                &MembershipMap {
                     serving,
                     ..map(epoch, &[], &[])
                 },
                 16,
             );
         }
-        assert_eq!(former.len(), 16);
-        assert_eq!(former[0].epoch, 99);
-        assert!(former.iter().all(|old| old.epoch >= 84));
+        assert_eq!(previous.len(), 16);
+        assert_eq!(previous[0].epoch, 99);
+        assert!(previous.iter().all(|old| old.epoch >= 84));
     }
 }

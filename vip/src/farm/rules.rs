@@ -1,18 +1,24 @@
-//! The filter as text for nftables: pure. See `docs/farm.md` for the way of a packet through it.
+//! Generates the nftables ruleset of a farm. This module performs no I/O. `docs/farm.md` describes
+//! the path of a packet through the rules.
 //!
-//! What must hold: everything is in tables named after the module, so nothing foreign is touched; the text is one
-//! transaction; connections that are noted survive it; an unknown packet gets RST only where nobody else can know it.
+//! Invariants:
+//! - All rules are in tables named after the module, so foreign rules are never touched.
+//! - The text is applied as one transaction.
+//! - Tracked connections survive a reload. There is one set for each server, address family and
+//!   protocol, and it outlives every change of the rules.
+//! - An unknown packet gets RST only in buckets where no other server can have its connection.
 //!
-//! Traps of nft, kept away from here: dynamic maps with an IPv6 key abort it (sets work); `{ }` without an element
-//! is a syntax error; a chain's closing brace wants a line of its own; `update` of a full set ends the rule, so
-//! nothing may come after it in its rule; without a seed it chooses one by chance.
-//!
-//! Noting connections: a set for each server, family and protocol, which outlives every change of the rules.
+//! Pitfalls of nft that the generated text avoids:
+//! - Dynamic maps with an IPv6 key make it abort (sets work).
+//! - `{ }` without an element is a syntax error.
+//! - The closing brace of a chain must be on its own line.
+//! - `update` on a full set ends the rule, so it must be the last statement of the rule.
+//! - Without an explicit hash seed, it chooses a random one.
 
 #[cfg(test)]
 mod tests;
 
-use super::beat::Mac;
+use super::heartbeat::Mac;
 use super::limits::{self, BUCKETS};
 use super::plan::Plan;
 use super::settings::{Affinity, Protocol, Rule, Settings};
@@ -21,39 +27,43 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-/// One virtual address as it is on this node.
+/// A virtual address, resolved for this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Local {
-    /// The address.
+pub struct LocalAddress {
+    /// The virtual address.
     pub ip: IpAddr,
-    /// The interface it is on.
+    /// The interface that carries it.
     pub interface: String,
-    /// That interface's MAC address.
+    /// The MAC address of that interface.
     pub mac: Mac,
-    /// An address of the node itself there, of the same family: the sender of its own questions.
-    pub node: IpAddr,
+    /// The node's own address of the same family on that interface. It is the source of the node's
+    /// ARP requests and neighbour solicitations.
+    pub node_ip: IpAddr,
 }
 
-/// Rules, and the names of their chains: the next ones must remove those that are not theirs.
+/// A ruleset and the names of its chains. The next ruleset must delete the chains that it no longer
+/// uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rules {
-    /// What `nft -f -` reads.
+pub struct Ruleset {
+    /// The input for `nft -f -`.
     pub text: String,
-    /// All chains in it.
+    /// The names of all chains in `text`.
     pub chains: BTreeSet<String>,
 }
 
-/// Families of the tables that a module has.
+/// The nftables families in which a module has a table.
 const FAMILIES: [&str; 3] = ["netdev", "arp", "ip6"];
-/// What all tables' names begin with.
-pub const PREFIX: &str = "understudy_farm_";
+/// The common prefix of all table names.
+pub const TABLE_PREFIX: &str = "understudy_farm_";
 
-/// Name of the set that holds the protocols whose questions may be answered.
-const ALIVE: &str = "alive";
+/// The name of the set that holds the ARP lease: the protocols (ARP, IPv6) whose address resolution
+/// requests may be answered.
+const ARP_LEASE_SET: &str = "alive";
 
-/// Name of the tables of `module`: letters and digits as they are, other bytes as `_` and two hexadecimal digits.
-pub fn table(module: &str) -> String {
-    let mut name = PREFIX.to_owned();
+/// Returns the table name for `module`. Letters and digits are unchanged; other bytes become `_`
+/// and two hexadecimal digits.
+pub fn table_name(module: &str) -> String {
+    let mut name = TABLE_PREFIX.to_owned();
     for byte in module.bytes() {
         if byte.is_ascii_alphanumeric() {
             name.push(char::from(byte));
@@ -64,49 +74,57 @@ pub fn table(module: &str) -> String {
     name
 }
 
-/// Removes all tables called `table`, also when there are none.
-pub fn removal(table: &str) -> String {
+/// Returns a script that removes all tables named `table`. It also succeeds if there are none.
+pub fn removal_script(table: &str) -> String {
     FAMILIES
         .iter()
         .map(|family| format!("table {family} {table} {{\n}}\ndelete table {family} {table}\n"))
         .collect()
 }
 
-/// ARP is answered only while the daemon says so again and again: a host whose daemon died must not answer beside
-/// the one that took over. The lease is over before a silent server is lost.
-pub fn lease(settings: &Settings) -> String {
-    let (table, time) = (
-        table(&settings.module),
+/// Returns a script that renews the ARP lease.
+///
+/// The kernel responds to ARP only while the daemon keeps renewing the lease, so a host whose
+/// daemon has died cannot respond alongside its successor. The lease expires before a silent server
+/// is declared lost.
+pub fn arp_lease_script(settings: &Settings) -> String {
+    let (table, timeout_ms) = (
+        table_name(&settings.module),
         (settings.lost_after * 2 / 3).as_millis(),
     );
     format!(
-        "flush set netdev {table} {ALIVE}\nadd element netdev {table} {ALIVE} {{ arp timeout {time}ms, ip6 timeout {time}ms }}\n"
+        "flush set netdev {table} {ARP_LEASE_SET}\nadd element netdev {table} {ARP_LEASE_SET} {{ arp timeout {timeout_ms}ms, ip6 timeout {timeout_ms}ms }}\n"
     )
 }
 
-/// Changes nothing on a server that does not answer ARP, and fails when the rules are gone.
-pub fn touch(settings: &Settings) -> String {
-    format!("flush set netdev {} {ALIVE}\n", table(&settings.module))
+/// Returns a script that fails if the rules have been removed. It changes nothing on a server that
+/// does not respond to ARP.
+pub fn presence_check_script(settings: &Settings) -> String {
+    format!(
+        "flush set netdev {} {ARP_LEASE_SET}\n",
+        table_name(&settings.module)
+    )
 }
 
-/// The rules of a server that is not in the farm yet: nothing that is distributed is taken, no ARP is answered.
-pub fn closed(settings: &Settings, locals: &[Local]) -> Rules {
-    Text::new(settings, locals, None).finish(Members::NONE, &BTreeSet::new())
+/// Returns the rules for a server that has not joined the farm yet. They drop all distributed
+/// traffic and all ARP requests for the virtual addresses.
+pub fn closed_ruleset(settings: &Settings, locals: &[LocalAddress]) -> Ruleset {
+    RulesetBuilder::new(settings, locals, None).finish(Members::NONE, &BTreeSet::new())
 }
 
-/// The rules for `plan`; `fresh` are servers whose noted connections are those of an earlier run, and over; `old` are
-/// the chains that are there.
-pub fn rules(
+/// Returns the rules for `plan`. The tracked connections of the `restarted` servers belong to an
+/// earlier incarnation and are flushed. `old_chains` are the chains that are currently loaded.
+pub fn build_ruleset(
     settings: &Settings,
-    locals: &[Local],
+    locals: &[LocalAddress],
     plan: &Plan,
-    fresh: Members,
-    old: &BTreeSet<String>,
-) -> Rules {
-    Text::new(settings, locals, Some(plan)).finish(fresh, old)
+    restarted: Members,
+    old_chains: &BTreeSet<String>,
+) -> Ruleset {
+    RulesetBuilder::new(settings, locals, Some(plan)).finish(restarted, old_chains)
 }
 
-/// Address families of packets.
+/// An IP address family.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Family {
     V4,
@@ -118,29 +136,33 @@ impl Family {
         if ip.is_ipv4() { Family::V4 } else { Family::V6 }
     }
 
-    /// As in names of sets.
-    fn digit(self) -> char {
+    /// Returns the suffix used in set names.
+    fn set_suffix(self) -> char {
         if self == Family::V4 { '4' } else { '6' }
     }
 
-    /// As in rules.
-    fn word(self) -> &'static str {
+    /// Returns the keyword used in rules.
+    fn keyword(self) -> &'static str {
         if self == Family::V4 { "ip" } else { "ip6" }
     }
 }
 
-/// The text while it is made.
-struct Text<'a> {
+/// Builds the text of a ruleset.
+struct RulesetBuilder<'a> {
     settings: &'a Settings,
-    locals: &'a [Local],
+    locals: &'a [LocalAddress],
     plan: Option<&'a Plan>,
     chains: BTreeSet<String>,
     body: String,
 }
 
-impl<'a> Text<'a> {
-    fn new(settings: &'a Settings, locals: &'a [Local], plan: Option<&'a Plan>) -> Text<'a> {
-        Text {
+impl<'a> RulesetBuilder<'a> {
+    fn new(
+        settings: &'a Settings,
+        locals: &'a [LocalAddress],
+        plan: Option<&'a Plan>,
+    ) -> RulesetBuilder<'a> {
+        RulesetBuilder {
             settings,
             locals,
             plan,
@@ -149,19 +171,19 @@ impl<'a> Text<'a> {
         }
     }
 
-    fn finish(mut self, fresh: Members, old: &BTreeSet<String>) -> Rules {
+    fn finish(mut self, restarted: Members, old_chains: &BTreeSet<String>) -> Ruleset {
         if self.plan.is_some() {
             let _ = writeln!(
                 self.body,
-                "  set {ALIVE} {{ type ether_type; flags timeout; }}"
+                "  set {ARP_LEASE_SET} {{ type ether_type; flags timeout; }}"
             );
-            self.sets();
-            self.notes();
+            self.add_sets();
+            self.add_tracking_chains();
         }
-        for leg in 0..self.locals.len() {
-            self.leg(leg);
+        for address_index in 0..self.locals.len() {
+            self.add_address_chains(address_index);
         }
-        let table = table(&self.settings.module);
+        let table = table_name(&self.settings.module);
         let mut text = String::new();
         for family in FAMILIES {
             let _ = writeln!(
@@ -169,25 +191,26 @@ impl<'a> Text<'a> {
                 "table {family} {table} {{\n}}\nflush table {family} {table}"
             );
         }
-        for chain in old.difference(&self.chains) {
+        for chain in old_chains.difference(&self.chains) {
             let _ = writeln!(text, "delete chain netdev {table} {chain}");
         }
         let _ = writeln!(text, "table netdev {table} {{\n{}}}", self.body);
-        for set in fresh.iter().flat_map(|member| self.flows(member)) {
+        for set in restarted.iter().flat_map(|member| self.flow_sets(member)) {
             let _ = writeln!(text, "flush set netdev {table} {set}");
         }
-        text.push_str(&self.questions(&table));
-        if self.plan.is_some_and(|plan| plan.arp) {
-            text.push_str(&lease(self.settings));
+        text.push_str(&self.source_rewrite_rules(&table));
+        if self.plan.is_some_and(|plan| plan.answers_arp) {
+            text.push_str(&arp_lease_script(self.settings));
         }
-        Rules {
+        Ruleset {
             text,
             chains: self.chains,
         }
     }
 
-    /// A chain of the netdev table. Chains that are jumped to must be written before.
-    fn chain(&mut self, name: &str, lines: &[String]) {
+    /// Appends a chain to the netdev table. A chain must be written before any chain that jumps to
+    /// it.
+    fn add_chain(&mut self, name: &str, lines: &[String]) {
         self.chains.insert(name.to_owned());
         let _ = writeln!(self.body, "  chain {name} {{");
         for line in lines {
@@ -196,9 +219,10 @@ impl<'a> Text<'a> {
         self.body.push_str("  }\n");
     }
 
-    /// Our own questions for a client's address must not name the virtual address as the sender: whoever hears
-    /// them would send everything to this server.
-    fn questions(&self, table: &str) -> String {
+    /// Returns the rules that replace the virtual address as the source of this node's ARP requests
+    /// and neighbour solicitations. A neighbour that saw it as the source would send all traffic to
+    /// this server.
+    fn source_rewrite_rules(&self, table: &str) -> String {
         let mut text = String::new();
         for family in [Family::V4, Family::V6] {
             let mut lines = String::new();
@@ -207,18 +231,18 @@ impl<'a> Text<'a> {
                 .iter()
                 .filter(|local| Family::of(local.ip) == family)
             {
-                let (interface, ip, node) = (&local.interface, local.ip, local.node);
+                let (interface, ip, node_ip) = (&local.interface, local.ip, local.node_ip);
                 let _ = match family {
                     Family::V4 => {
                         writeln!(
                             lines,
-                            "    oifname \"{interface}\" arp operation request arp saddr ip {ip} arp saddr ip set {node}"
+                            "    oifname \"{interface}\" arp operation request arp saddr ip {ip} arp saddr ip set {node_ip}"
                         )
                     }
                     Family::V6 => {
                         writeln!(
                             lines,
-                            "    oifname \"{interface}\" icmpv6 type nd-neighbor-solicit ip6 saddr {ip} ip6 saddr set {node}"
+                            "    oifname \"{interface}\" icmpv6 type nd-neighbor-solicit ip6 saddr {ip} ip6 saddr set {node_ip}"
                         )
                     }
                 };
@@ -234,7 +258,7 @@ impl<'a> Text<'a> {
         text
     }
 
-    /// Families that have an address.
+    /// Returns the families that have a virtual address.
     fn families(&self) -> BTreeSet<Family> {
         self.locals
             .iter()
@@ -242,7 +266,7 @@ impl<'a> Text<'a> {
             .collect()
     }
 
-    /// Protocols that have a rule.
+    /// Returns the protocols that have a rule.
     fn protocols(&self) -> BTreeSet<Protocol> {
         self.settings
             .rules
@@ -251,30 +275,36 @@ impl<'a> Text<'a> {
             .collect()
     }
 
-    /// All servers that packets may go to: the living ones.
+    /// Returns the servers to which packets may be forwarded: all live servers.
     fn targets(&self) -> Vec<Member> {
         let Some(plan) = self.plan else {
             return Vec::new();
         };
-        let mut targets: Vec<Member> = plan.others.keys().copied().chain([plan.me]).collect();
+        let mut targets: Vec<Member> = plan
+            .others
+            .keys()
+            .copied()
+            .chain([plan.local_member])
+            .collect();
         targets.sort_unstable();
         targets
     }
 }
 
-fn mac(mac: Mac) -> String {
+fn format_mac(mac: Mac) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-impl Text<'_> {
-    /// For every server of the farm, not only for those that live: sets are never removed while the table lives.
-    fn sets(&mut self) {
-        let servers: Vec<Member> = self.settings.everybody().iter().collect();
+impl RulesetBuilder<'_> {
+    /// Appends the sets for all configured servers, not only the live ones, because sets are never
+    /// removed while the table exists.
+    fn add_sets(&mut self) {
+        let servers: Vec<Member> = self.settings.all_members().iter().collect();
         for family in self.families() {
             for protocol in self.protocols() {
                 let (address, timeout) = match protocol {
-                    Protocol::Tcp => (family, limits::TCP_FLOW),
-                    Protocol::Udp => (family, limits::UDP_FLOW),
+                    Protocol::Tcp => (family, limits::TCP_FLOW_TIMEOUT),
+                    Protocol::Udp => (family, limits::UDP_FLOW_TIMEOUT),
                 };
                 let kind = if address == Family::V4 {
                     "ipv4_addr"
@@ -285,142 +315,154 @@ impl Text<'_> {
                     "type {kind} . {kind} . inet_service . inet_service; flags dynamic,timeout"
                 );
                 for member in &servers {
-                    self.set(
-                        &flow(family, protocol, *member),
-                        &format!("{set}; timeout {timeout}; size {}", limits::FLOWS),
+                    self.add_set(
+                        &flow_set(family, protocol, *member),
+                        &format!("{set}; timeout {timeout}; size {}", limits::MAX_FLOWS),
                     );
                 }
                 if protocol == Protocol::Tcp {
-                    self.set(
-                        &closing(family),
+                    self.add_set(
+                        &closing_set(family),
                         &format!(
                             "{set}; timeout {}; size {}",
-                            limits::TCP_CLOSING,
-                            limits::FLOWS
+                            limits::TCP_CLOSING_TIMEOUT,
+                            limits::MAX_FLOWS
                         ),
                     );
                 }
             }
-            let packet = format!("typeof {}; flags dynamic,timeout", packet(family));
+            let packet = format!("typeof {}; flags dynamic,timeout", fragment_key(family));
             for member in &servers {
-                self.set(
-                    &fragments(family, *member),
+                self.add_set(
+                    &fragment_set(family, *member),
                     &format!(
                         "{packet}; timeout {}; size {}",
-                        limits::FRAGMENTS,
-                        limits::FRAGMENTED
+                        limits::FRAGMENT_TIMEOUT,
+                        limits::MAX_FRAGMENTED_PACKETS
                     ),
                 );
             }
         }
     }
 
-    /// The sets of connections at `member`.
-    fn flows(&self, member: Member) -> Vec<String> {
+    /// Returns the names of the sets that track the connections of `member`.
+    fn flow_sets(&self, member: Member) -> Vec<String> {
         let protocols = self.protocols();
-        let of = |family| {
+        let sets_of_family = |family| {
             protocols
                 .iter()
-                .map(move |protocol| flow(family, *protocol, member))
+                .map(move |protocol| flow_set(family, *protocol, member))
         };
-        self.families().into_iter().flat_map(of).collect()
+        self.families()
+            .into_iter()
+            .flat_map(sets_of_family)
+            .collect()
     }
 
-    fn set(&mut self, name: &str, what: &str) {
-        let _ = writeln!(self.body, "  set {name} {{ {what}; }}");
+    fn add_set(&mut self, name: &str, definition: &str) {
+        let _ = writeln!(self.body, "  set {name} {{ {definition}; }}");
     }
 
-    /// Chains that note that a connection is at a server, and return.
-    fn notes(&mut self) {
+    /// Appends the chains that record which server has a connection and then return.
+    fn add_tracking_chains(&mut self) {
         for family in self.families() {
             for protocol in self.protocols() {
                 for member in self.targets() {
-                    self.note(family, protocol, member);
+                    self.add_tracking_chain(family, protocol, member);
                 }
             }
         }
     }
 
-    fn note(&mut self, family: Family, protocol: Protocol, member: Member) {
-        let (set, key) = (flow(family, protocol, member), key(family, protocol));
+    fn add_tracking_chain(&mut self, family: Family, protocol: Protocol, member: Member) {
+        let (set, key) = (
+            flow_set(family, protocol, member),
+            flow_key(family, protocol),
+        );
         let mut lines = Vec::new();
         if protocol == Protocol::Tcp {
-            // What begins or ends is remembered for a short time only, so that short connections do not fill the
-            // set; the last packets of an ending one do not make it a long one again.
-            let closing = closing(family);
-            let edge = format!("{}_edge", note(family, protocol, member));
-            self.chain(
+            // SYN, FIN and RST packets get a short timeout, so that short connections do not fill
+            // the set. The last packets of a closing connection do not restore the long timeout.
+            let closing = closing_set(family);
+            let edge = format!("{}_edge", tracking_chain(family, protocol, member));
+            self.add_chain(
                 &edge,
                 &[
                     format!("tcp flags & (fin | rst) != 0 update @{closing} {{ {key} }}"),
-                    format!("update @{set} {{ {key} timeout {} }}", limits::TCP_EDGE),
+                    format!(
+                        "update @{set} {{ {key} timeout {} }}",
+                        limits::TCP_TRANSIENT_TIMEOUT
+                    ),
                 ],
             );
             lines.push(format!("tcp flags & (fin | syn | rst) != 0 goto {edge}"));
             lines.push(format!("{key} @{closing} return"));
         }
         lines.push(format!("update @{set} {{ {key} }}"));
-        self.chain(&note(family, protocol, member), &lines);
+        self.add_chain(&tracking_chain(family, protocol, member), &lines);
     }
 }
 
-/// Name of the set of connections at `member`.
-fn flow(family: Family, protocol: Protocol, member: Member) -> String {
-    format!("{}{}_{member}", protocol.name(), family.digit())
+/// Returns the name of the set that tracks the connections of `member`.
+fn flow_set(family: Family, protocol: Protocol, member: Member) -> String {
+    format!("{}{}_{member}", protocol.name(), family.set_suffix())
 }
 
-/// Name of the chain that notes them.
-fn note(family: Family, protocol: Protocol, member: Member) -> String {
-    format!("note_{}", flow(family, protocol, member))
+/// Returns the name of the chain that adds connections to that set.
+fn tracking_chain(family: Family, protocol: Protocol, member: Member) -> String {
+    format!("note_{}", flow_set(family, protocol, member))
 }
 
-fn closing(family: Family) -> String {
-    format!("closing{}", family.digit())
+fn closing_set(family: Family) -> String {
+    format!("closing{}", family.set_suffix())
 }
 
-/// Name of the set of packets whose later fragments go to `member`.
-fn fragments(family: Family, member: Member) -> String {
-    format!("frag{}_{member}", family.digit())
+/// Returns the name of the set of fragmented packets whose later fragments go to `member`.
+fn fragment_set(family: Family, member: Member) -> String {
+    format!("frag{}_{member}", family.set_suffix())
 }
 
-/// What a connection is known by.
-fn key(family: Family, protocol: Protocol) -> String {
-    let (family, protocol) = (family.word(), protocol.name());
+/// Returns the expression that identifies a connection.
+fn flow_key(family: Family, protocol: Protocol) -> String {
+    let (family, protocol) = (family.keyword(), protocol.name());
     format!("{family} saddr . {family} daddr . {protocol} sport . {protocol} dport")
 }
 
-/// What a packet in fragments is known by.
-fn packet(family: Family) -> &'static str {
+/// Returns the expression that identifies a fragmented packet.
+fn fragment_key(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip saddr . ip daddr . ip id . ip protocol",
         Family::V6 => "ip6 saddr . ip6 daddr . frag id",
     }
 }
 
-// The chains of one virtual address. Names begin with `a` and its number.
+// The chains of one virtual address. Their names begin with `a` and the index of the address.
 //
-// Every server directs whatever reaches it from a client, whether it answers ARP or not, so that clients with an
-// old answer are served as well. A frame from another living server has been directed already and is never sent
-// on: nothing goes in circles.
+// Every server distributes the client traffic that reaches it, even if it does not respond to ARP,
+// so that clients with a stale ARP entry are served too. A frame from another live server has
+// already been distributed and is never forwarded again, which prevents loops.
 
-const OPENS: &str = "tcp flags & (fin | syn | rst | ack) == syn";
+const IS_SYN: &str = "tcp flags & (fin | syn | rst | ack) == syn";
 
-impl Text<'_> {
-    fn leg(&mut self, leg: usize) {
-        let local = self.locals[leg].clone();
+impl RulesetBuilder<'_> {
+    fn add_address_chains(&mut self, address_index: usize) {
+        let local = self.locals[address_index].clone();
         let family = Family::of(local.ip);
         let mut lines = Vec::new();
         if let Some(plan) = self.plan {
-            self.senders(leg, &local, plan);
-            for (number, rule) in self.settings.rules.iter().enumerate() {
-                self.distribute(leg, number, rule, plan);
+            self.add_forwarding_chains(address_index, &local, plan);
+            for (rule_index, rule) in self.settings.rules.iter().enumerate() {
+                self.add_rule_chains(address_index, rule_index, rule, plan);
             }
-            lines.push(format!("{} goto a{leg}_later", later_fragment(family)));
-            lines.extend(self.errors(leg, &local, plan));
+            lines.push(format!(
+                "{} goto a{address_index}_later",
+                later_fragment(family)
+            ));
+            lines.extend(self.add_icmp_error_chain(address_index, &local, plan));
         }
-        for (number, rule) in self.settings.rules.iter().enumerate() {
+        for (rule_index, rule) in self.settings.rules.iter().enumerate() {
             let verdict = if self.plan.is_some() {
-                format!("goto a{leg}r{number}")
+                format!("goto a{address_index}r{rule_index}")
             } else {
                 "drop".to_owned()
             };
@@ -430,79 +472,89 @@ impl Text<'_> {
                 rule.port
             ));
         }
-        self.chain(&format!("a{leg}"), &lines);
-        self.entrance(leg, &local);
+        self.add_chain(&format!("a{address_index}"), &lines);
+        self.add_ingress_hook(address_index, &local);
     }
 
-    /// The hook: ARP and neighbour discovery first, then what is for this host and for the address.
-    fn entrance(&mut self, leg: usize, local: &Local) {
+    /// Appends the ingress hook. It handles ARP and neighbour discovery first, then frames for this
+    /// host that are addressed to the virtual address.
+    fn add_ingress_hook(&mut self, address_index: usize, local: &LocalAddress) {
         let mut lines = vec![format!(
             "type filter hook ingress device \"{}\" priority -500; policy accept;",
             local.interface
         )];
-        let [question, announcement] = asked(local.ip);
-        if self.plan.is_some_and(|plan| plan.arp) {
-            lines.push(format!("{question} meta protocol != @{ALIVE} drop"));
+        let [request, announcement] = match_address_resolution(local.ip);
+        if self.plan.is_some_and(|plan| plan.answers_arp) {
+            lines.push(format!("{request} meta protocol != @{ARP_LEASE_SET} drop"));
         } else {
-            lines.extend([format!("{question} drop"), format!("{announcement} drop")]);
+            lines.extend([format!("{request} drop"), format!("{announcement} drop")]);
         }
         lines.push("meta pkttype != host accept".to_owned());
         lines.push(format!(
-            "{} daddr {} goto a{leg}",
-            Family::of(local.ip).word(),
+            "{} daddr {} goto a{address_index}",
+            Family::of(local.ip).keyword(),
             local.ip
         ));
-        self.chain(&format!("a{leg}_in"), &lines);
+        self.add_chain(&format!("a{address_index}_in"), &lines);
     }
 
-    /// A chain for each other server that sends a frame there, and one for fragments without ports.
-    fn senders(&mut self, leg: usize, local: &Local, plan: &Plan) {
+    /// Appends a forwarding chain for each other server, and a chain for later fragments, which
+    /// have no ports.
+    fn add_forwarding_chains(&mut self, address_index: usize, local: &LocalAddress, plan: &Plan) {
         let family = Family::of(local.ip);
         for (member, macs) in &plan.others {
-            let Some(to) = macs.get(leg) else { continue };
+            let Some(to) = macs.get(address_index) else {
+                continue;
+            };
             let first = format!(
                 "{} update @{} {{ {} }}",
                 first_fragment(family),
-                fragments(family, *member),
-                packet(family)
+                fragment_set(family, *member),
+                fragment_key(family)
             );
             let send = format!(
                 "ether daddr set {} ether saddr set {} fwd to \"{}\"",
-                mac(*to),
-                mac(local.mac),
+                format_mac(*to),
+                format_mac(local.mac),
                 local.interface
             );
-            self.chain(&format!("a{leg}_to{member}"), &[first, send]);
+            self.add_chain(&format!("a{address_index}_to{member}"), &[first, send]);
         }
-        let mut lines: Vec<String> = directed(leg, plan)
+        let mut lines: Vec<String> = match_forwarded(address_index, plan)
             .map(|from| format!("{from} accept"))
             .into_iter()
             .collect();
         for member in plan.others.keys() {
             lines.push(format!(
-                "{} @{} goto a{leg}_to{member}",
-                packet(family),
-                fragments(family, *member)
+                "{} @{} goto a{address_index}_to{member}",
+                fragment_key(family),
+                fragment_set(family, *member)
             ));
         }
         lines.push("accept".to_owned());
-        self.chain(&format!("a{leg}_later"), &lines);
+        self.add_chain(&format!("a{address_index}_later"), &lines);
     }
 
-    /// "Too big" and the like name a connection in their content only: everybody gets a copy, the kernel that has
-    /// the connection believes it.
-    fn errors(&mut self, leg: usize, local: &Local, plan: &Plan) -> Option<String> {
-        let from = directed(leg, plan)?;
+    /// Appends the chain for ICMP errors such as "packet too big", and returns the rule that jumps
+    /// to it. These messages identify their connection only in the payload, so every server gets a
+    /// copy, and the kernel that has the connection acts on it.
+    fn add_icmp_error_chain(
+        &mut self,
+        address_index: usize,
+        local: &LocalAddress,
+        plan: &Plan,
+    ) -> Option<String> {
+        let from = match_forwarded(address_index, plan)?;
         let mut lines = vec![
             format!("{from} accept"),
             "limit rate over 1000/second burst 1000 packets accept".to_owned(),
         ];
         for member in plan.others.keys() {
-            lines.push(copy(leg, *member, local, plan));
+            lines.push(duplicate_rule(address_index, *member, local, plan));
         }
-        lines.push(format!("ether daddr set {} accept", mac(local.mac)));
-        let name = format!("a{leg}_errors");
-        self.chain(&name, &lines);
+        lines.push(format!("ether daddr set {} accept", format_mac(local.mac)));
+        let name = format!("a{address_index}_errors");
+        self.add_chain(&name, &lines);
         Some(match local.ip {
             IpAddr::V4(_) => format!("icmp type destination-unreachable goto {name}"),
             IpAddr::V6(_) => {
@@ -511,207 +563,239 @@ impl Text<'_> {
         })
     }
 
-    /// The chains of one rule.
-    fn distribute(&mut self, leg: usize, number: usize, rule: &Rule, plan: &Plan) {
-        let local = self.locals[leg].clone();
+    /// Appends the chains of one load-balancing rule.
+    fn add_rule_chains(
+        &mut self,
+        address_index: usize,
+        rule_index: usize,
+        rule: &Rule,
+        plan: &Plan,
+    ) {
+        let local = self.locals[address_index].clone();
         let family = Family::of(local.ip);
-        let name = format!("a{leg}r{number}");
-        let hash = hash(family, rule, self.settings.seed());
-        self.here(&name, family, rule, plan, &hash);
-        let me = plan.me;
+        let name = format!("a{address_index}r{rule_index}");
+        let hash = hash_expression(family, rule, self.settings.seed());
+        self.add_local_chains(&name, family, rule, plan, &hash);
+        let me = plan.local_member;
         for member in plan.others.keys() {
             let lines = [
-                format!("jump {}", note(family, rule.protocol, *member)),
-                format!("goto a{leg}_to{member}"),
+                format!("jump {}", tracking_chain(family, rule.protocol, *member)),
+                format!("goto a{address_index}_to{member}"),
             ];
-            self.chain(&format!("{name}_to{member}"), &lines);
+            self.add_chain(&format!("{name}_to{member}"), &lines);
         }
-        let go = |member: Member| {
+        let verdict_for = |member: Member| {
             if member == me {
                 format!("goto {name}_here")
             } else {
                 format!("goto {name}_to{member}")
             }
         };
-        let mut doubtful: BTreeMap<(Option<Member>, Members), String> = BTreeMap::new();
+        let mut contested_chains: BTreeMap<(Option<Member>, Members), String> = BTreeMap::new();
         let mut branches = Vec::new();
-        for run in &plan.runs {
-            let verdict = match run.owner {
-                Some(owner) if run.former.is_empty() => go(owner),
+        for range in &plan.ranges {
+            let verdict = match range.owner {
+                Some(owner) if range.previous.is_empty() => verdict_for(owner),
                 _ => {
-                    let next = doubtful.len();
-                    let chain = doubtful
-                        .entry((run.owner, run.former))
+                    let next = contested_chains.len();
+                    let chain = contested_chains
+                        .entry((range.owner, range.previous))
                         .or_insert_with(|| format!("{name}_either{next}"));
                     format!("goto {chain}")
                 }
             };
-            branches.push((run.from, run.to, verdict));
+            branches.push((range.from, range.to, verdict));
         }
-        for ((owner, former), chain) in &doubtful {
-            let lines = either(
-                leg,
+        for ((owner, previous), chain) in &contested_chains {
+            let lines = contested_bucket_rules(
+                address_index,
                 rule.protocol,
                 family,
                 *owner,
-                *former,
+                *previous,
                 plan,
                 &local,
-                &go,
+                &verdict_for,
             );
-            self.chain(chain, &lines);
+            self.add_chain(chain, &lines);
         }
-        let mut lines: Vec<String> = directed(leg, plan)
+        let mut lines: Vec<String> = match_forwarded(address_index, plan)
             .map(|from| format!("{from} goto {name}_here"))
             .into_iter()
             .collect();
-        lines.extend(branch(&hash, &branches));
+        lines.extend(bucket_vmap(&hash, &branches));
         lines.push("drop".to_owned());
-        self.chain(&name, &lines);
+        self.add_chain(&name, &lines);
     }
 
-    /// What was directed to this server.
-    fn here(&mut self, name: &str, family: Family, rule: &Rule, plan: &Plan, hash: &str) {
-        let (protocol, me) = (rule.protocol, plan.me);
-        let take = format!("{name}_take");
-        self.chain(
-            &take,
+    /// Appends the chains for packets that were assigned to this server.
+    fn add_local_chains(
+        &mut self,
+        name: &str,
+        family: Family,
+        rule: &Rule,
+        plan: &Plan,
+        hash: &str,
+    ) {
+        let (protocol, me) = (rule.protocol, plan.local_member);
+        let accept_chain = format!("{name}_take");
+        self.add_chain(
+            &accept_chain,
             &[
-                format!("jump {}", note(family, protocol, me)),
+                format!("jump {}", tracking_chain(family, protocol, me)),
                 "accept".to_owned(),
             ],
         );
         let accepting: Vec<_> = plan
             .accepting
             .iter()
-            .map(|(from, to)| (*from, *to, format!("goto {take}")))
+            .map(|(from, to)| (*from, *to, format!("goto {accept_chain}")))
             .collect();
-        let mut new: Vec<String> = branch(hash, &accepting).into_iter().collect();
-        new.push("drop".to_owned());
-        let known = format!(
-            "{} @{} goto {take}",
-            key(family, protocol),
-            flow(family, protocol, me)
+        let mut new_connection_rules: Vec<String> =
+            bucket_vmap(hash, &accepting).into_iter().collect();
+        new_connection_rules.push("drop".to_owned());
+        let established_rule = format!(
+            "{} @{} goto {accept_chain}",
+            flow_key(family, protocol),
+            flow_set(family, protocol, me)
         );
         let mut lines = Vec::new();
         match protocol {
             Protocol::Tcp => {
-                self.chain(&format!("{name}_new"), &new);
-                lines.push(format!("{OPENS} goto {name}_new"));
-                lines.push(known);
-                // Where nobody else may know it the kernel answers: it has it, or nobody has. The other way round a packet that
-                // the kernel looks up while it changes rules, and then finds nothing for, would be answered with RST.
-                let certain: Vec<_> = certain(plan)
+                self.add_chain(&format!("{name}_new"), &new_connection_rules);
+                lines.push(format!("{IS_SYN} goto {name}_new"));
+                lines.push(established_rule);
+                // Pass an unknown packet to the kernel only in buckets where no other server can
+                // have its connection; a reset is correct there. This must be an allow list: with a
+                // deny list, a lookup that finds nothing during a rule change would cause a wrong
+                // RST.
+                let uncontested: Vec<_> = uncontested_ranges(plan)
                     .into_iter()
-                    .map(|(from, to)| (from, to, format!("goto {take}")))
+                    .map(|(from, to)| (from, to, format!("goto {accept_chain}")))
                     .collect();
-                lines.extend(branch(hash, &certain));
+                lines.extend(bucket_vmap(hash, &uncontested));
                 lines.push("drop".to_owned());
             }
             Protocol::Udp => {
-                lines.push(known);
-                lines.extend(new);
+                lines.push(established_rule);
+                lines.extend(new_connection_rules);
             }
         }
-        self.chain(&format!("{name}_here"), &lines);
+        self.add_chain(&format!("{name}_here"), &lines);
     }
 }
 
-/// Buckets, first to last, in which no other server can have old connections.
-fn certain(plan: &Plan) -> Vec<(u32, u32)> {
-    let (mut certain, mut next) = (Vec::new(), 0);
-    for run in plan.runs.iter().filter(|run| !run.former.is_empty()) {
-        certain.extend((run.from > next).then(|| (next, run.from - 1)));
-        next = run.to + 1;
+/// Returns the inclusive bucket ranges in which no other server can have old connections.
+fn uncontested_ranges(plan: &Plan) -> Vec<(u32, u32)> {
+    let (mut uncontested, mut next) = (Vec::new(), 0);
+    for range in plan
+        .ranges
+        .iter()
+        .filter(|range| !range.previous.is_empty())
+    {
+        uncontested.extend((range.from > next).then(|| (next, range.from - 1)));
+        next = range.to + 1;
     }
-    certain.extend((next < BUCKETS).then_some((next, BUCKETS - 1)));
-    certain
+    uncontested.extend((next < BUCKETS).then_some((next, BUCKETS - 1)));
+    uncontested
 }
 
-/// A bucket with former owners: known connections stay, new ones go to the owner, and a packet of a connection
-/// that this server does not know (it has not directed it so far) goes to all that might.
+/// Returns the rules for a bucket that has previous owners. Known connections stay on their server,
+/// and new ones go to the owner. A packet of a connection that this server has not seen before goes
+/// to every server that might have it.
 #[expect(
     clippy::too_many_arguments,
-    reason = "all of them name the one place the chain is in"
+    reason = "the arguments together identify one chain"
 )]
-fn either(
-    leg: usize,
+fn contested_bucket_rules(
+    address_index: usize,
     protocol: Protocol,
     family: Family,
     owner: Option<Member>,
-    former: Members,
+    previous: Members,
     plan: &Plan,
-    local: &Local,
-    go: &dyn Fn(Member) -> String,
+    local: &LocalAddress,
+    verdict_for: &dyn Fn(Member) -> String,
 ) -> Vec<String> {
-    let candidates = owner.map_or(former, |owner| former.with(owner));
-    let new = owner.map_or("drop".to_owned(), go);
+    let candidates = owner.map_or(previous, |owner| previous.with(owner));
+    let new_verdict = owner.map_or("drop".to_owned(), verdict_for);
     let mut lines = Vec::new();
     if protocol == Protocol::Tcp {
-        // A client's port may be used again: what is noted of its earlier connection elsewhere is over.
+        // A client may reuse its port, so forget any earlier connection with this key on another
+        // server.
         for member in owner
             .map_or(candidates, |owner| candidates.without(owner))
             .iter()
         {
             lines.push(format!(
-                "{OPENS} delete @{} {{ {} }}",
-                flow(family, protocol, member),
-                key(family, protocol)
+                "{IS_SYN} delete @{} {{ {} }}",
+                flow_set(family, protocol, member),
+                flow_key(family, protocol)
             ));
         }
-        lines.push(format!("{OPENS} {new}"));
+        lines.push(format!("{IS_SYN} {new_verdict}"));
     }
     for member in candidates.iter() {
         lines.push(format!(
             "{} @{} {}",
-            key(family, protocol),
-            flow(family, protocol, member),
-            go(member)
+            flow_key(family, protocol),
+            flow_set(family, protocol, member),
+            verdict_for(member)
         ));
     }
     if protocol == Protocol::Udp {
-        lines.push(new);
+        lines.push(new_verdict);
         return lines;
     }
-    let others: Vec<Member> = candidates.without(plan.me).iter().collect();
+    let others: Vec<Member> = candidates.without(plan.local_member).iter().collect();
     if let Some((last, rest)) = others.split_last() {
-        lines.extend(rest.iter().map(|member| copy(leg, *member, local, plan)));
-        lines.push(format!("goto a{leg}_to{last}"));
+        lines.extend(
+            rest.iter()
+                .map(|member| duplicate_rule(address_index, *member, local, plan)),
+        );
+        lines.push(format!("goto a{address_index}_to{last}"));
     } else {
         lines.push("drop".to_owned());
     }
     lines
 }
 
-/// Sends a copy of the frame to `member`.
-fn copy(leg: usize, member: Member, local: &Local, plan: &Plan) -> String {
+/// Returns a rule that sends a copy of the frame to `member`.
+fn duplicate_rule(
+    address_index: usize,
+    member: Member,
+    local: &LocalAddress,
+    plan: &Plan,
+) -> String {
     let to = plan
         .others
         .get(&member)
-        .and_then(|macs| macs.get(leg))
+        .and_then(|macs| macs.get(address_index))
         .copied()
         .unwrap_or(local.mac);
     format!(
         "ether daddr set {} ether saddr set {} dup to \"{}\"",
-        mac(to),
-        mac(local.mac),
+        format_mac(to),
+        format_mac(local.mac),
         local.interface
     )
 }
 
-/// Matches frames that another living server has directed.
-fn directed(leg: usize, plan: &Plan) -> Option<String> {
+/// Returns a match for frames forwarded by another live server, or `None` if there is no other
+/// server.
+fn match_forwarded(address_index: usize, plan: &Plan) -> Option<String> {
     let macs: Vec<String> = plan
         .others
         .values()
-        .filter_map(|macs| macs.get(leg))
-        .map(|address| mac(*address))
+        .filter_map(|macs| macs.get(address_index))
+        .map(|address| format_mac(*address))
         .collect();
     (!macs.is_empty()).then(|| format!("ether saddr {{ {} }}", macs.join(", ")))
 }
 
-/// One rule that chooses by the bucket; none when there is nothing to choose. Neighbours are joined.
-fn branch(hash: &str, branches: &[(u32, u32, String)]) -> Option<String> {
+/// Returns a rule that selects a verdict by bucket, or `None` if `branches` is empty. Adjacent
+/// ranges with the same verdict are merged.
+fn bucket_vmap(hash: &str, branches: &[(u32, u32, String)]) -> Option<String> {
     let mut joined: Vec<(u32, u32, &str)> = Vec::new();
     for (from, to, verdict) in branches {
         match joined.last_mut() {
@@ -733,26 +817,27 @@ fn branch(hash: &str, branches: &[(u32, u32, String)]) -> Option<String> {
     (!elements.is_empty()).then(|| format!("{hash} vmap {{ {} }}", elements.join(", ")))
 }
 
-fn hash(family: Family, rule: &Rule, seed: u32) -> String {
+fn hash_expression(family: Family, rule: &Rule, seed: u32) -> String {
     let port = match rule.affinity {
         Affinity::ClientIp => String::new(),
         Affinity::ClientPort => format!(" . {} sport", rule.protocol.name()),
     };
     format!(
         "jhash {} saddr{port} mod {BUCKETS} seed 0x{seed:08x}",
-        family.word()
+        family.keyword()
     )
 }
 
-/// Matches the questions for the address, and what others announce of it: only the one that answers ARP may hear them.
-fn asked(ip: IpAddr) -> [String; 2] {
+/// Returns matches for address resolution requests for `ip` and for announcements of it by other
+/// hosts. Only the server that responds to ARP may receive them.
+fn match_address_resolution(ip: IpAddr) -> [String; 2] {
     match ip {
         IpAddr::V4(ip) => [
             format!("arp operation request arp daddr ip {ip}"),
             format!("arp saddr ip {ip}"),
         ],
         IpAddr::V6(ip) => {
-            // The target of both messages; nft has no word for it.
+            // The target address of both messages. nft has no keyword for this field.
             let target = format!("@th,64,128 0x{:032x}", u128::from(ip));
             [
                 format!("icmpv6 type nd-neighbor-solicit {target}"),

@@ -1,14 +1,15 @@
-//! A farm as a daemon drives it: everything put together, blocking.
+//! The blocking interface through which the daemon runs a farm. It connects membership, filter and
+//! addresses.
 
-use super::beat::{Beat, BeatError, Mac};
 use super::filter::Filter;
-use super::filter::{Done, FarmError, Loader};
+use super::filter::{FarmError, JobResult, Loader};
+use super::heartbeat::{FarmHeartbeat, HeartbeatError, Mac};
 use super::host;
 use super::host::FarmSchedule;
 use super::limits;
 use super::membership::{Action, Membership, View};
 use super::plan::Plan;
-use super::rules::{self, Local};
+use super::rules::{self, LocalAddress};
 use super::settings::{Affinity, Settings};
 use super::share;
 use super::share::Member;
@@ -19,87 +20,89 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// One farm on this node, from its start to [`Farm::stop`].
+/// One farm on this node, from its start until [`Farm::stop`].
 ///
-/// Times are of any clock that never goes back, the same for all calls. [`Farm::tick`] waits some ten milliseconds for
-/// rules that are being loaded; only [`Farm::new`] and [`Farm::stop`] wait for `nft` to end, each run of it for at
-/// most [`limits::NFT`].
+/// All `now` arguments must come from the same monotonic clock. [`Farm::tick`] waits on the order
+/// of ten milliseconds for rules that are being loaded. Only [`Farm::new`] and [`Farm::stop`] wait
+/// for `nft` to exit, for at most [`limits::NFT_TIMEOUT`] per invocation.
 #[derive(Debug)]
 pub struct Farm {
     settings: Settings,
-    me: Member,
-    locals: Vec<Local>,
+    local_member: Member,
+    locals: Vec<LocalAddress>,
     membership: Membership,
-    /// None without addresses: there is nothing to filter.
+    /// `None` if the farm has no addresses and therefore no filter.
     loader: Option<Loader>,
     schedule: FarmSchedule,
     retry_at: Duration,
-    /// When the kernel is told again that ARP may be answered.
+    /// The time at which the ARP lease must be renewed in the kernel.
     renew_at: Duration,
-    trouble: Option<String>,
-    /// What an operator should read, until it is taken.
+    last_error: Option<String>,
+    /// Messages for the operator that have not been collected yet.
     notices: Vec<String>,
     stopped: bool,
 }
 
-/// Who serves a client under one rule.
+/// The server that handles a client under one rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Whose {
+pub struct ClientAssignment {
     pub rule: String,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// The service's port.
+    /// The port of the service.
     pub port: u16,
-    /// Who gets the client's new connections; none: nobody serves, or the client's port is needed and was not given.
+    /// The server that receives the client's new connections. Absent if no server is serving, or if
+    /// the rule needs the client's port and none was given.
     pub server: Option<String>,
 }
 
-/// One server in [`FarmStatus`].
+/// The status of one server in [`FarmStatus`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ServerStatus {
     pub name: String,
-    /// How this node sees it.
+    /// The state of the server as seen from this node.
     pub view: View,
-    /// Does it get new connections?
+    /// Whether it receives new connections.
     pub serving: bool,
-    /// Did an operator drain it?
+    /// Whether an operator has drained it.
     pub drained: bool,
     /// Its configured weight.
     pub weight: u32,
-    /// Its part of all new connections, 0 to 1.
+    /// Its share of all new connections, from 0 to 1.
     pub share: f64,
-    /// Does it answer ARP?
+    /// Whether it responds to ARP requests for the virtual addresses.
     pub answers_arp: bool,
-    /// Why its beats are refused.
+    /// The reason why its heartbeats are rejected, if they are.
     pub reason: Option<String>,
 }
 
-/// The farm as this node sees it.
+/// The status of a farm as seen from this node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct FarmStatus {
     pub module: String,
-    /// Number of the distribution; grows with every change.
+    /// The version of the distribution. It increases with every change.
     pub epoch: u64,
-    /// Is this node in the farm, and does it get new connections?
+    /// Whether this node is a member of the farm and receives new connections.
     pub serving: bool,
     pub servers: Vec<ServerStatus>,
-    /// What went wrong here and is being tried again.
+    /// The most recent local error. The failed operation is being retried.
     pub trouble: Option<String>,
 }
 
 impl Farm {
-    /// Starts the farm on this node: what a dead daemon left is removed, then everything distributed is dropped,
-    /// then the addresses are put on their interfaces. New connections come when the node is in the farm and
-    /// [`Farm::set_up`] was told.
+    /// Starts the farm on this node. This removes the leftovers of a dead daemon, loads rules that
+    /// drop all distributed traffic, and then adds the addresses. The node receives new connections
+    /// once it has joined the farm and [`Farm::set_application_ready`] has been called.
     ///
     /// # Errors
-    /// The settings are unsound or do not name `node`, an address has no interface, or the kernel refuses rules or addresses.
+    /// The settings are invalid or do not list `node`, an address has no interface, or the kernel
+    /// rejects the rules or addresses.
     pub fn new(settings: Settings, node: &str, now: Duration) -> Result<Farm, FarmError> {
-        let settings = settings.checked()?;
-        let me = number(&settings, node)?;
-        let ours: Vec<IpAddr> = settings
+        let settings = settings.validate()?;
+        let local_member = member_by_name(&settings, node)?;
+        let virtual_ips: Vec<IpAddr> = settings
             .addresses
             .iter()
             .map(|address| address.ip)
@@ -107,40 +110,50 @@ impl Farm {
         let locals = settings
             .addresses
             .iter()
-            .map(|address| host::find(address, &ours))
+            .map(|address| host::resolve_local(address, &virtual_ips))
             .collect::<Result<Vec<_>, _>>()?;
         let macs: Vec<Mac> = locals.iter().map(|local| local.mac).collect();
         let mut farm = Farm {
             loader: None,
-            membership: Membership::new(settings.clone(), me, random(), macs, now),
+            membership: Membership::new(
+                settings.clone(),
+                local_member,
+                random_incarnation(),
+                macs,
+                now,
+            ),
             settings,
-            me,
+            local_member,
             locals,
             schedule: FarmSchedule::default(),
             retry_at: now,
             renew_at: now,
-            trouble: None,
+            last_error: None,
             notices: Vec::new(),
             stopped: false,
         };
-        if let Err(why) = farm.begin() {
-            if let Err(why) = farm.clear() {
-                warn!(module = farm.settings.module, "after a failed start: {why}");
+        if let Err(err) = farm.install() {
+            if let Err(err) = farm.uninstall() {
+                warn!(
+                    module = farm.settings.module,
+                    "cleanup after a failed start also failed: {err}"
+                );
             }
             farm.stopped = true;
-            return Err(why);
+            return Err(err);
         }
         Ok(farm)
     }
 
-    /// With no address there is nothing to filter: a load balancer asks the health answer.
-    fn begin(&mut self) -> Result<(), FarmError> {
+    /// Installs the initial filter and the addresses. A farm without addresses needs neither,
+    /// because an external load balancer polls the health URL.
+    fn install(&mut self) -> Result<(), FarmError> {
         if self.locals.is_empty() {
             return Ok(());
         }
-        self.clear()?;
+        self.uninstall()?;
         let mut filter = Filter::new(&self.settings.nft, &self.settings.module);
-        filter.load(rules::closed(&self.settings, &self.locals))?;
+        filter.load(rules::closed_ruleset(&self.settings, &self.locals))?;
         for local in &self.locals {
             host::add(local)?;
         }
@@ -151,129 +164,146 @@ impl Farm {
         Ok(())
     }
 
-    /// The addresses go first: without one the kernel drops what is sent to it, and resets nothing.
-    fn clear(&mut self) -> Result<(), FarmError> {
+    /// Removes the addresses and then the rules. Without the address, the kernel drops packets sent
+    /// to it instead of resetting their connections.
+    fn uninstall(&mut self) -> Result<(), FarmError> {
         if self.locals.is_empty() {
             return Ok(());
         }
         let filter = self.loader.take().and_then(Loader::stop);
         let mut filter =
             filter.unwrap_or_else(|| Filter::new(&self.settings.nft, &self.settings.module));
-        let taken: Vec<_> = self.locals.iter().map(host::remove).collect();
+        let removals: Vec<_> = self.locals.iter().map(host::remove).collect();
         filter.remove()?;
-        Ok(taken.into_iter().collect::<Result<(), _>>()?)
+        Ok(removals.into_iter().collect::<Result<(), _>>()?)
     }
 
-    /// A beat of the server `from` has come in. Call [`Farm::tick`] after it.
+    /// Processes a heartbeat from the server `from`. Call [`Farm::tick`] afterwards.
     ///
     /// # Errors
-    /// `from` is no server of the farm, or the beat is malformed, another sender's, or refused by the membership.
-    pub fn on_beat(&mut self, from: &str, bytes: &[u8], now: Duration) -> Result<(), FarmError> {
-        let from = number(&self.settings, from)?;
-        let beat = Beat::decode(bytes)?;
-        if beat.from != from {
-            return Err(BeatError::Refused(from, "it names another sender").into());
+    /// `from` is not a server of the farm, or the heartbeat is malformed, names another sender, or
+    /// is rejected by the membership protocol.
+    pub fn on_heartbeat(
+        &mut self,
+        from: &str,
+        bytes: &[u8],
+        now: Duration,
+    ) -> Result<(), FarmError> {
+        let from = member_by_name(&self.settings, from)?;
+        let heartbeat = FarmHeartbeat::decode(bytes)?;
+        if heartbeat.from != from {
+            return Err(HeartbeatError::Rejected(from, "it names another sender").into());
         }
-        Ok(self.membership.hear(beat, now)?)
+        Ok(self.membership.on_heartbeat(heartbeat, now)?)
     }
 
-    /// Does what is due: loads rules, announces addresses. Gives the bytes to send to all other servers. Call it
-    /// after every beat and at least once in [`limits::PULSE`].
+    /// Performs the work that is due, such as loading rules and announcing addresses. Returns the
+    /// heartbeats to send to all other servers. Call it after every received heartbeat and at least
+    /// once per [`limits::HEARTBEAT_INTERVAL`].
     pub fn tick(&mut self, now: Duration) -> Vec<Vec<u8>> {
-        let mut beats = Vec::new();
-        // Loading a plan makes news for the others, and with it the next things to do.
+        let mut heartbeats = Vec::new();
+        // Loading a plan changes the state to report to the other servers, which may cause further
+        // actions.
         for _ in 0..2 {
             for action in self.membership.tick(now) {
                 match action {
                     Action::Load(plan) => self.load(plan, now),
-                    Action::Send(beat) => beats.push(beat.encode()),
+                    Action::Send(heartbeat) => heartbeats.push(heartbeat.encode()),
                 }
             }
-            self.loaded(now);
+            self.poll_loader(now);
         }
-        self.renew(now);
-        if self.schedule.due(now) {
+        self.renew_arp_lease(now);
+        if self.schedule.take_due(now) {
             self.announce();
         }
-        beats
+        heartbeats
     }
 
     fn load(&mut self, plan: Plan, now: Duration) {
         match &mut self.loader {
             Some(loader) if now >= self.retry_at => loader.load(plan),
             Some(_) => {}
-            None => self.in_force(plan, now),
+            None => self.activate_plan(plan, now),
         }
     }
 
-    /// Takes in what the filter has done.
-    fn loaded(&mut self, now: Duration) {
-        while let Some(done) = self.loader.as_mut().and_then(Loader::take) {
-            match done {
-                Done::Loaded(plan, Ok(())) => self.in_force(plan, now),
-                Done::Loaded(_, Err(why)) => {
+    /// Processes the results of the loader thread.
+    fn poll_loader(&mut self, now: Duration) {
+        while let Some(event) = self.loader.as_mut().and_then(Loader::next_result) {
+            match event {
+                JobResult::Loaded(plan, Ok(())) => self.activate_plan(plan, now),
+                JobResult::Loaded(_, Err(err)) => {
                     warn!(
                         module = self.settings.module,
-                        "the rules could not be changed, which is tried again: {why}"
+                        "failed to update the farm's rules (will retry): {err}"
                     );
-                    self.trouble = Some(why.to_string());
-                    self.retry_at = now + limits::RETRY;
+                    self.last_error = Some(err.to_string());
+                    self.retry_at = now + limits::RETRY_DELAY;
                 }
-                Done::Renewed => {}
-                Done::Mended(Ok(())) => {
-                    self.trouble = None;
-                    if !self.notices.iter().any(|told| told == MENDED) {
-                        self.notices.push(MENDED.to_owned());
+                JobResult::Renewed => {}
+                JobResult::Repaired(Ok(())) => {
+                    self.last_error = None;
+                    if !self.notices.iter().any(|notice| notice == REPAIRED_NOTICE) {
+                        self.notices.push(REPAIRED_NOTICE.to_owned());
                     }
-                    // Whoever answers ARP may have changed in the clients' eyes.
-                    if self.membership.in_force().is_some_and(|plan| plan.arp) {
+                    // The clients' ARP entries may have changed in the meantime.
+                    if self
+                        .membership
+                        .loaded_plan()
+                        .is_some_and(|plan| plan.answers_arp)
+                    {
                         self.schedule.start(now);
                     }
                 }
-                Done::Mended(Err(why)) => {
-                    let words = format!(
-                        "its rules or addresses were removed on this server and cannot be put back yet: {why}"
+                JobResult::Repaired(Err(err)) => {
+                    let message = format!(
+                        "the farm's rules or addresses were removed from this server and cannot be restored yet: {err}"
                     );
-                    self.notices.push(words.clone());
-                    self.trouble = Some(words);
+                    self.notices.push(message.clone());
+                    self.last_error = Some(message);
                 }
             }
         }
     }
 
-    fn in_force(&mut self, plan: Plan, now: Duration) {
-        self.trouble = None;
+    fn activate_plan(&mut self, plan: Plan, now: Duration) {
+        self.last_error = None;
         self.renew_at = now + self.settings.lost_after / 4;
-        self.follow(&plan, now);
-        self.membership.loaded(plan, now);
+        self.update_announcements(&plan, now);
+        self.membership.set_loaded(plan, now);
     }
 
-    fn renew(&mut self, now: Duration) {
-        let answers = self.membership.in_force().is_some_and(|plan| plan.arp);
+    fn renew_arp_lease(&mut self, now: Duration) {
+        let answers_arp = self
+            .membership
+            .loaded_plan()
+            .is_some_and(|plan| plan.answers_arp);
         if let Some(loader) = self
             .loader
             .as_mut()
-            .filter(|_| answers && now >= self.renew_at)
+            .filter(|_| answers_arp && now >= self.renew_at)
         {
             self.renew_at = now + self.settings.lost_after / 4;
             loader.renew();
         }
     }
 
-    /// Whoever answers ARP announces the addresses when it begins to, and when others have come or gone: one of
-    /// them may have announced them meanwhile.
-    fn follow(&mut self, plan: &Plan, now: Duration) {
-        let old = self.membership.in_force();
+    /// Starts announcing the addresses when this node becomes the ARP responder, and again when
+    /// another server joins or leaves, because that server may have announced them in the meantime.
+    fn update_announcements(&mut self, plan: &Plan, now: Duration) {
+        let old = self.membership.loaded_plan();
         let others = |plan: &Plan| plan.others.keys().copied().collect::<Vec<_>>();
-        let changed = old.is_none_or(|old| old.arp != plan.arp || others(old) != others(plan));
+        let changed = old
+            .is_none_or(|old| old.answers_arp != plan.answers_arp || others(old) != others(plan));
         let epoch = plan.stamp.epoch;
-        if changed && plan.arp {
+        if changed && plan.answers_arp {
             info!(
                 module = self.settings.module,
                 epoch, "this node answers ARP for the farm's addresses"
             );
             self.schedule.start(now);
-        } else if !plan.arp {
+        } else if !plan.answers_arp {
             self.schedule.stop();
         }
         if old.is_none_or(|old| old.stamp != plan.stamp) {
@@ -286,33 +316,34 @@ impl Farm {
 
     fn announce(&mut self) {
         for local in &self.locals {
-            if let Err(why) = host::announce(local) {
-                warn!(module = self.settings.module, "{why}");
-                self.trouble = Some(why.to_string());
+            if let Err(err) = host::announce(local) {
+                warn!(module = self.settings.module, "{err}");
+                self.last_error = Some(err.to_string());
             }
         }
     }
 
-    /// The application here is ready, or is not: without it this node gets no new connections, and those it has
-    /// are left to the application.
-    pub fn set_up(&mut self, up: bool, now: Duration) {
-        self.membership.set_up(up, now);
+    /// Records whether the local application is ready. While it is not, this node receives no new
+    /// connections; existing ones are left to the application.
+    pub fn set_application_ready(&mut self, ready: bool, now: Duration) {
+        self.membership.set_up(ready, now);
     }
 
-    /// No new connections for the server `node`, or again. All servers learn it; established ones stay. It is
-    /// forgotten when all servers of the farm are down at once.
+    /// Stops or resumes sending new connections to the server `node`. The setting propagates to all
+    /// servers and does not affect established connections. It is lost if all servers of the farm
+    /// are down at the same time.
     ///
     /// # Errors
-    /// `node` is no server of the farm.
+    /// `node` is not a server of the farm.
     pub fn drain(&mut self, node: &str, drained: bool, now: Duration) -> Result<(), FarmError> {
-        let member = number(&self.settings, node)?;
+        let member = member_by_name(&self.settings, node)?;
         self.membership.drain(member, drained, now);
         Ok(())
     }
 
-    /// Who gets new connections of a client. `port` is the client's; without it rules of affinity `client-port`
-    /// have no answer.
-    pub fn whose(&self, client: IpAddr, port: Option<u16>) -> Vec<Whose> {
+    /// Returns, for each rule, the server that receives new connections from `client`. `port` is
+    /// the client's port; without it, rules with affinity `client-port` have no result.
+    pub fn assignments_for(&self, client: IpAddr, port: Option<u16>) -> Vec<ClientAssignment> {
         let seed = self.settings.seed();
         let server = |affinity: Affinity| {
             let bucket = match (affinity, port) {
@@ -320,12 +351,12 @@ impl Farm {
                 (Affinity::ClientPort, Some(port)) => share::bucket(client, Some(port), seed),
                 (Affinity::ClientPort, None) => return None,
             };
-            let owner = self.membership.in_force()?.owner(bucket)?;
+            let owner = self.membership.loaded_plan()?.owner(bucket)?;
             Some(self.settings.name(owner).to_owned())
         };
         let rules = self.settings.rules.iter();
         rules
-            .map(|rule| Whose {
+            .map(|rule| ClientAssignment {
                 rule: rule.name.clone(),
                 protocol: rule.protocol.name().to_owned(),
                 port: rule.port,
@@ -334,48 +365,49 @@ impl Farm {
             .collect()
     }
 
-    /// What happened here that an operator should read; told once.
-    pub fn notices(&mut self) -> Vec<String> {
+    /// Returns and clears the pending messages for the operator.
+    pub fn take_notices(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notices)
     }
 
-    /// The farm as this node sees it.
+    /// Returns the status of the farm as seen from this node.
     pub fn status(&self, now: Duration) -> FarmStatus {
         let servers = self
             .settings
-            .everybody()
+            .all_members()
             .iter()
             .map(|member| self.server_status(member, now))
             .collect();
         FarmStatus {
             module: self.settings.module.clone(),
             epoch: self.membership.map().map_or(0, |map| map.stamp.epoch),
-            serving: self.serves(),
+            serving: self.is_serving(),
             servers,
-            trouble: self.trouble.clone(),
+            trouble: self.last_error.clone(),
         }
     }
 
-    /// Does this node get new connections?
-    pub fn serves(&self) -> bool {
+    /// Returns true if this node receives new connections.
+    pub fn is_serving(&self) -> bool {
         self.membership
             .map()
-            .is_some_and(|map| map.serving.has(self.me))
-            && self.membership.in_force().is_some()
+            .is_some_and(|map| map.serving.contains(self.local_member))
+            && self.membership.loaded_plan().is_some()
     }
 
-    /// Does this node take new connections in all of its share? Not while another one might still take some.
-    pub fn takes_its_share(&self) -> bool {
-        let Some(plan) = self.membership.in_force() else {
+    /// Returns true if this node accepts new connections in its whole share. This is false while
+    /// another server might still accept some of them.
+    pub fn accepts_full_share(&self) -> bool {
+        let Some(plan) = self.membership.loaded_plan() else {
             return false;
         };
-        let own = plan
-            .runs
+        let owned_buckets = plan
+            .ranges
             .iter()
-            .filter(|run| run.owner == Some(self.me))
-            .map(|run| run.to - run.from + 1)
+            .filter(|range| range.owner == Some(self.local_member))
+            .map(|range| range.to - range.from + 1)
             .sum::<u32>();
-        let taken = plan
+        let accepted_buckets = plan
             .accepting
             .iter()
             .map(|(from, to)| to - from + 1)
@@ -383,23 +415,23 @@ impl Farm {
         self.membership
             .map()
             .is_some_and(|map| map.stamp == plan.stamp)
-            && own == taken
+            && owned_buckets == accepted_buckets
     }
 
     fn server_status(&self, member: Member, now: Duration) -> ServerStatus {
         let map = self.membership.map();
         let (view, reason) = self.membership.view(member, now);
-        let buckets = self.membership.in_force().map_or(0, |plan| {
-            plan.runs
+        let buckets = self.membership.loaded_plan().map_or(0, |plan| {
+            plan.ranges
                 .iter()
-                .filter(|run| run.owner == Some(member))
-                .map(|run| run.to - run.from + 1)
+                .filter(|range| range.owner == Some(member))
+                .map(|range| range.to - range.from + 1)
                 .sum()
         });
         ServerStatus {
             name: self.settings.name(member).to_owned(),
             view,
-            serving: map.is_some_and(|map| map.serving.has(member)),
+            serving: map.is_some_and(|map| map.serving.contains(member)),
             drained: self.membership.is_drained(member),
             weight: self
                 .settings
@@ -412,51 +444,55 @@ impl Farm {
         }
     }
 
-    /// Says that this node is about to stop: bytes to send to all others, once or some times, before
-    /// [`Farm::stop`]. They go on without it at once; stop the application first.
+    /// Returns a heartbeat that announces that this node is leaving. Send it to all other servers,
+    /// one or more times, before [`Farm::stop`]. They take over its share immediately, so stop the
+    /// application first.
     pub fn leave(&mut self, now: Duration) -> Vec<u8> {
         self.membership.leave(now).encode()
     }
 
-    /// Ends the farm on this node: its addresses and rules are gone when this returns without an error.
+    /// Stops the farm on this node. On success, its addresses and rules have been removed.
     ///
     /// # Errors
-    /// An address or the rules could not be removed; the next start removes them.
+    /// An address or the rules could not be removed. The next start removes them.
     pub fn stop(mut self) -> Result<(), FarmError> {
         self.stopped = true;
-        self.clear()
+        self.uninstall()
     }
 }
 
 impl Drop for Farm {
     fn drop(&mut self) {
         if !self.stopped
-            && let Err(why) = self.clear()
+            && let Err(err) = self.uninstall()
         {
-            warn!(module = self.settings.module, "{why}");
+            warn!(module = self.settings.module, "{err}");
         }
     }
 }
 
-/// A restart of the firewall's service flushes everybody's rules.
-const MENDED: &str = "another program had removed or changed the farm's rules or addresses on this server (`nft flush ruleset`, a restart of the \
-                      firewall, `ip addr flush`): they were put back; connections of that moment may have been reset";
+/// The notice after a repair. A typical cause is a restart of the firewall service, which flushes
+/// all rules.
+const REPAIRED_NOTICE: &str = "another program removed or changed the farm's rules or addresses on this server (`nft flush ruleset`, a firewall restart, `ip addr flush`); they were restored, but active connections may have been reset";
 
-fn number(settings: &Settings, name: &str) -> Result<Member, FarmError> {
-    settings.member(name).ok_or_else(|| FarmError::NoServer {
-        module: settings.module.clone(),
-        name: name.to_owned(),
-        servers: settings
-            .servers
-            .iter()
-            .map(|server| server.name.as_str())
-            .collect::<Vec<_>>()
-            .join(", "),
-    })
+fn member_by_name(settings: &Settings, name: &str) -> Result<Member, FarmError> {
+    settings
+        .member(name)
+        .ok_or_else(|| FarmError::UnknownServer {
+            module: settings.module.clone(),
+            name: name.to_owned(),
+            servers: settings
+                .servers
+                .iter()
+                .map(|server| server.name.as_str())
+                .collect::<Vec<_>>()
+                .join(", "),
+        })
 }
 
-/// Tells this run from earlier ones. The standard library's hash keys are random for each process.
-fn random() -> u64 {
+/// Returns a random ID that distinguishes this incarnation from earlier ones. The standard
+/// library's hash keys are random for each process.
+fn random_incarnation() -> u64 {
     let mut hasher = std::hash::RandomState::new().build_hasher();
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     hasher.write_u128(since.map_or(0, |since| since.as_nanos()));

@@ -1,4 +1,4 @@
-//! What a farm is told to be, and what is refused.
+//! The settings of a farm and their validation.
 
 use super::limits;
 use super::share;
@@ -8,87 +8,90 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// One farm, the same on all its servers except for [`Settings::nft`] and the interfaces.
+/// The settings of one farm. They are equal on all its servers, except for [`Settings::nft`] and
+/// the interfaces.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The module's name.
+    /// The name of the module.
     pub module: String,
     pub servers: Vec<Server>,
-    /// How traffic is distributed among them.
+    /// How traffic is distributed among the servers.
     pub mode: Mode,
-    /// Its addresses. None: a load balancer in front asks the health answer, and there is no filter.
+    /// The virtual addresses. If there are none, no filter is installed, and an external load
+    /// balancer polls the health URL.
     pub addresses: Vec<VirtualAddress>,
-    /// The ports that are distributed. Others of the address are answered by whoever answers ARP.
+    /// The ports that are distributed. Other ports are served by the server that responds to ARP.
     pub rules: Vec<Rule>,
-    /// A server that was silent for this long is lost.
+    /// The time without a heartbeat after which a server is considered lost.
     pub lost_after: Duration,
-    /// The program `nft`.
+    /// The name or path of the `nft` program.
     pub nft: String,
 }
 
 /// One server of a farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Its node's name.
+    /// The name of its node.
     pub name: String,
-    /// Its part of the traffic in [`Mode::Spread`]; 0: it gets no new connections.
+    /// Its relative share of the traffic in [`Mode::Spread`]. With 0, it receives no new
+    /// connections.
     pub weight: u32,
-    /// In [`Mode::Chain`] the highest one that serves gets everything.
+    /// In [`Mode::Chain`], the serving server with the highest priority receives all traffic.
     pub priority: u32,
 }
 
-/// An address that all servers have.
+/// An address that is configured on all servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualAddress {
-    /// The address.
+    /// The IP address.
     pub ip: IpAddr,
-    /// Length of its network's prefix; with it the interface is found when none is named.
+    /// The prefix length of its network, used to find the interface if none is named.
     pub prefix: u8,
     /// The interface on this node.
     pub interface: Option<String>,
 }
 
-/// What is distributed.
+/// A load-balancing rule: one port whose traffic is distributed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Its name in the configuration.
+    /// The name of the rule in the configuration.
     pub name: String,
     pub protocol: Protocol,
-    /// The port of the address.
+    /// The destination port on the virtual address.
     pub port: u16,
-    /// What stays together.
+    /// Which traffic goes to the same server.
     pub affinity: Affinity,
 }
 
-/// Protocols that are distributed.
+/// A protocol that can be distributed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
     Tcp,
     Udp,
 }
 
-/// What goes to one server.
+/// The unit of traffic that is assigned to one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Affinity {
-    /// Everything from one client's address.
+    /// All traffic from one client address.
     ClientIp,
-    /// Everything from one port of a client: its connections are spread.
+    /// All traffic from one client address and port, so that a client's connections are spread.
     ClientPort,
 }
 
-/// Why settings are refused.
+/// An invalid setting.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("farm {module}: found {found}, expected {expected}")]
 pub struct SettingsError {
     module: String,
-    /// What is there.
+    /// A description of the invalid value.
     pub found: String,
-    /// What belongs there.
+    /// A description of the valid values.
     pub expected: &'static str,
 }
 
 impl Protocol {
-    /// As in the configuration and in rules.
+    /// Returns the name used in the configuration and in nftables rules.
     pub fn name(self) -> &'static str {
         match self {
             Protocol::Tcp => "tcp",
@@ -98,7 +101,7 @@ impl Protocol {
 }
 
 impl Settings {
-    /// A farm of equal servers with the usual times.
+    /// Creates settings with equally weighted servers and default timeouts.
     pub fn new(module: &str, servers: &[&str]) -> Settings {
         Settings {
             module: module.to_owned(),
@@ -118,17 +121,17 @@ impl Settings {
         }
     }
 
-    /// The same with servers in the order of their numbers, or why it cannot be.
+    /// Validates the settings and sorts the servers by name, which determines their numbers.
     ///
     /// # Errors
-    /// The first setting that is refused, with what is expected of it.
-    pub fn checked(mut self) -> Result<Settings, SettingsError> {
+    /// The first invalid setting, with a description of the valid values.
+    pub fn validate(mut self) -> Result<Settings, SettingsError> {
         self.servers.sort_by(|a, b| a.name.cmp(&b.name));
         self.check_servers()?;
         self.check_addresses()?;
         self.check_rules()?;
-        let [least, most] = limits::LOST_AFTER_RANGE;
-        if self.lost_after < least || self.lost_after > most {
+        let [min, max] = limits::LOST_AFTER_RANGE;
+        if self.lost_after < min || self.lost_after > max {
             return Err(self.error(
                 format!("lost_after of {:?}", self.lost_after),
                 "300ms to 60s",
@@ -139,7 +142,7 @@ impl Settings {
 
     fn check_servers(&self) -> Result<(), SettingsError> {
         let count = self.servers.len();
-        if !(2..=limits::MEMBERS).contains(&count) {
+        if !(2..=limits::MAX_MEMBERS).contains(&count) {
             return Err(self.error(format!("{count} servers"), "2 to 32"));
         }
         for name in self
@@ -148,10 +151,10 @@ impl Settings {
             .map(|server| &server.name)
             .chain([&self.module])
         {
-            if name.is_empty() || name.len() > limits::NAME {
+            if name.is_empty() || name.len() > limits::MAX_NAME_LEN {
                 return Err(self.error(
                     format!("the name {name:?} of {} bytes", name.len()),
-                    "1 to 60 bytes in a farm",
+                    "1 to 60 bytes for names in a farm",
                 ));
             }
         }
@@ -160,12 +163,15 @@ impl Settings {
             .windows(2)
             .find(|pair| pair[0].name == pair[1].name)
         {
-            return Err(self.error(format!("the server {} twice", pair[0].name), "each once"));
+            return Err(self.error(
+                format!("the server {} twice", pair[0].name),
+                "each address only once",
+            ));
         }
         match self
             .servers
             .iter()
-            .find(|server| server.weight > limits::WEIGHT)
+            .find(|server| server.weight > limits::MAX_WEIGHT)
         {
             Some(server) => Err(self.error(
                 format!("the weight {} for {}", server.weight, server.name),
@@ -176,10 +182,10 @@ impl Settings {
     }
 
     fn check_addresses(&self) -> Result<(), SettingsError> {
-        if self.addresses.len() > limits::ADDRESSES {
+        if self.addresses.len() > limits::MAX_ADDRESSES {
             return Err(self.error(
                 format!("{} addresses", self.addresses.len()),
-                "16 at most in a farm",
+                "at most 16 per farm",
             ));
         }
         let mut seen = BTreeSet::new();
@@ -188,27 +194,30 @@ impl Settings {
             if address.prefix == 0 || address.prefix > bits {
                 return Err(self.error(
                     format!("the prefix length {} for {}", address.prefix, address.ip),
-                    "that of its network",
+                    "the prefix length of its network",
                 ));
             }
             if address.ip.is_multicast() || address.ip.is_unspecified() || address.ip.is_loopback()
             {
                 return Err(self.error(
                     format!("the address {}", address.ip),
-                    "a free one of the subnet",
+                    "an unused unicast address in the subnet",
                 ));
             }
             if !seen.insert(address.ip) {
-                return Err(self.error(format!("the address {} twice", address.ip), "each once"));
+                return Err(self.error(
+                    format!("the address {} twice", address.ip),
+                    "each address only once",
+                ));
             }
             if let Some(name) = address
                 .interface
                 .as_ref()
-                .filter(|name| !is_interface(name))
+                .filter(|name| !is_valid_interface_name(name))
             {
                 return Err(self.error(
                     format!("the interface {name:?}"),
-                    "a name as `ip link` shows it",
+                    "a name as shown by `ip link`",
                 ));
             }
         }
@@ -216,16 +225,16 @@ impl Settings {
     }
 
     fn check_rules(&self) -> Result<(), SettingsError> {
-        if self.rules.len() > limits::RULES {
+        if self.rules.len() > limits::MAX_RULES {
             return Err(self.error(
                 format!("{} [[load_balancing]]", self.rules.len()),
-                "64 at most in a farm",
+                "at most 64 per farm",
             ));
         }
         if !self.addresses.is_empty() && self.rules.is_empty() {
             return Err(self.error(
                 "an address and no [[load_balancing]]".into(),
-                "the ports that are distributed, each with its protocol",
+                "the ports to distribute, each with its protocol",
             ));
         }
         let mut seen = BTreeSet::new();
@@ -237,8 +246,8 @@ impl Settings {
                 ));
             }
             if !seen.insert((rule.protocol, rule.port)) {
-                let what = format!("two rules for {} port {}", rule.protocol.name(), rule.port);
-                return Err(self.error(what, "one"));
+                let found = format!("two rules for {} port {}", rule.protocol.name(), rule.port);
+                return Err(self.error(found, "one"));
             }
         }
         Ok(())
@@ -252,27 +261,27 @@ impl Settings {
         }
     }
 
-    /// The number of the server `name`. Settings must be checked.
+    /// Returns the number of the server `name`. The settings must have been validated.
     pub fn member(&self, name: &str) -> Option<Member> {
         self.servers
             .iter()
             .position(|server| server.name == name)
-            .map(|at| at as Member)
+            .map(|index| index as Member)
     }
 
-    /// The name of server `member`.
+    /// Returns the name of server `member`, or `?` if there is none.
     pub fn name(&self, member: Member) -> &str {
         self.servers
             .get(usize::from(member))
             .map_or("?", |server| &server.name)
     }
 
-    /// All servers.
-    pub fn everybody(&self) -> Members {
+    /// Returns the set of all configured servers.
+    pub fn all_members(&self) -> Members {
         Members::first(self.servers.len())
     }
 
-    /// The table of preferences.
+    /// Returns the table that assigns buckets to servers.
     pub fn shares(&self) -> Shares {
         let value = |server: &Server| {
             if self.mode == Mode::Spread {
@@ -284,20 +293,20 @@ impl Settings {
         Shares::new(self.mode, self.servers.iter().map(value).collect())
     }
 
-    /// May it get new connections at all?
+    /// Returns true if the configuration allows `member` to receive new connections.
     pub fn can_serve(&self, member: Member) -> bool {
         self.servers
             .get(usize::from(member))
             .is_some_and(|server| self.mode == Mode::Chain || server.weight > 0)
     }
 
-    /// The hash's seed: of the module, so that two farms spread the same clients differently. Never 0, which
-    /// nftables takes for a seed by chance.
+    /// Returns the hash seed. It is derived from the module name, so that two farms spread the same
+    /// clients differently. It is never 0, for which nftables would choose a random seed.
     pub fn seed(&self) -> u32 {
-        share::jhash(&portable(self.module.as_bytes()), 0) | 1
+        share::jhash(&endian_neutral_key(self.module.as_bytes()), 0) | 1
     }
 
-    /// The bucket of a client under `rule`.
+    /// Returns the bucket of a client under `rule`.
     pub fn bucket(&self, rule: &Rule, client: IpAddr, port: u16) -> u32 {
         share::bucket(
             client,
@@ -306,7 +315,8 @@ impl Settings {
         )
     }
 
-    /// What servers must agree on, in one number: with another one a server's beats are refused.
+    /// Returns a digest of the settings on which all servers must agree. Heartbeats with a
+    /// different digest are rejected.
     pub fn digest(&self) -> u64 {
         let mut sum = 0;
         let mut add = |text: String| {
@@ -339,16 +349,17 @@ impl Settings {
     }
 }
 
-/// The hash reads words in the machine's order; the seed must be the same on all machines.
-fn portable(bytes: &[u8]) -> Vec<u8> {
+/// Reduces `bytes` to one native-endian word. `jhash` reads words in native byte order, and the
+/// seed must be equal on all architectures.
+fn endian_neutral_key(bytes: &[u8]) -> Vec<u8> {
     let sum = bytes
         .iter()
         .fold(0, |sum, byte| scramble(sum ^ u64::from(*byte)));
     (sum as u32).to_ne_bytes().to_vec()
 }
 
-/// It goes into rules between quotes: nothing that could end them, and what the kernel takes for a name.
-fn is_interface(name: &str) -> bool {
+/// Returns true if `name` is a valid interface name that is safe to quote in an nftables rule.
+fn is_valid_interface_name(name: &str) -> bool {
     (1..16).contains(&name.len())
         && name
             .bytes()
@@ -376,15 +387,15 @@ mod tests {
         farm
     }
 
-    fn refused(change: impl FnOnce(&mut Settings)) -> String {
+    fn validation_error(change: impl FnOnce(&mut Settings)) -> String {
         let mut farm = farm();
         change(&mut farm);
-        farm.checked().unwrap_err().to_string()
+        farm.validate().unwrap_err().to_string()
     }
 
     #[test]
     fn servers_are_numbered_by_name() {
-        let farm = farm().checked().unwrap();
+        let farm = farm().validate().unwrap();
         assert_eq!(
             (farm.member("a"), farm.member("b"), farm.member("c")),
             (Some(0), Some(1), None)
@@ -393,47 +404,54 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_with_a_reason() {
+    fn invalid_settings_are_rejected_with_reason() {
         assert_eq!(
-            refused(|farm| farm.servers.truncate(1)),
+            validation_error(|farm| farm.servers.truncate(1)),
             "farm web: found 1 servers, expected 2 to 32"
         );
-        assert!(refused(|farm| farm.servers[0].name = "a".into()).contains("the server a twice"));
-        assert!(refused(|farm| farm.servers[0].weight = 101).contains("weight 101"));
-        assert!(refused(|farm| farm.addresses[0].prefix = 33).contains("prefix length 33"));
         assert!(
-            refused(|farm| farm.addresses[0].interface = Some("eth0\" drop".into()))
+            validation_error(|farm| farm.servers[0].name = "a".into())
+                .contains("the server a twice")
+        );
+        assert!(validation_error(|farm| farm.servers[0].weight = 101).contains("weight 101"));
+        assert!(
+            validation_error(|farm| farm.addresses[0].prefix = 33).contains("prefix length 33")
+        );
+        assert!(
+            validation_error(|farm| farm.addresses[0].interface = Some("eth0\" drop".into()))
                 .contains("interface")
         );
         assert!(
-            refused(|farm| farm.addresses[0].ip = "224.0.0.1".parse().unwrap())
+            validation_error(|farm| farm.addresses[0].ip = "224.0.0.1".parse().unwrap())
                 .contains("224.0.0.1")
         );
-        assert!(refused(|farm| farm.rules.clear()).contains("no [[load_balancing]]"));
+        assert!(validation_error(|farm| farm.rules.clear()).contains("no [[load_balancing]]"));
         assert!(
-            refused(|farm| farm.rules.push(farm.rules[0].clone()))
+            validation_error(|farm| farm.rules.push(farm.rules[0].clone()))
                 .contains("two rules for tcp port 80")
         );
-        assert!(refused(|farm| farm.rules[0].port = 0).contains("port 0"));
-        assert!(refused(|farm| farm.lost_after = Duration::from_millis(20)).contains("300ms"));
+        assert!(validation_error(|farm| farm.rules[0].port = 0).contains("port 0"));
+        assert!(
+            validation_error(|farm| farm.lost_after = Duration::from_millis(20)).contains("300ms")
+        );
     }
 
     #[test]
-    fn the_digest_sees_what_must_agree() {
+    fn digest_covers_only_shared_settings() {
         let digest = |change: &dyn Fn(&mut Settings)| {
             let mut farm = farm();
             change(&mut farm);
-            farm.checked().unwrap().digest()
+            farm.validate().unwrap().digest()
         };
-        let plain = digest(&|_| {});
-        assert_eq!(plain, digest(&|farm| farm.servers.reverse()));
+        let baseline = digest(&|_| {});
+        assert_eq!(baseline, digest(&|farm| farm.servers.reverse()));
         assert_eq!(
-            plain,
+            baseline,
             digest(&|farm| farm.addresses[0].interface = Some("eth7".into()))
         );
-        assert_ne!(plain, digest(&|farm| farm.servers[0].weight = 2));
+        assert_ne!(baseline, digest(&|farm| farm.servers[0].weight = 2));
         assert_ne!(
-            plain,
+            baseline,
             digest(&|farm| farm.rules[0].affinity = Affinity::ClientPort)
         );
         assert_ne!(farm().seed(), Settings::new("shop", &["a", "b"]).seed());

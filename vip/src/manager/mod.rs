@@ -1,16 +1,17 @@
-//! The virtual addresses of this node's modules: taken, announced, watched, given up.
+//! Acquires, announces, monitors and releases the virtual addresses of this node's modules.
 //!
-//! The calls block and are made from plain threads; one thread of its own does the work, another one tells events, so
-//! that whoever is told may call again. An address is recorded before it is added: [`Manager::clean_stale`] removes
-//! what a dead daemon left behind.
+//! All calls block and are meant for ordinary threads. A worker thread does the work, and a
+//! separate thread delivers events, so that an event handler may call the manager. An address is
+//! recorded in a file before it is added, which lets [`Manager::clean_stale`] remove the addresses
+//! that a dead daemon left behind.
 
+mod desired;
 mod reset;
-mod wanted;
 mod worker;
 
 #[doc(hidden)] // Public only for the fuzz targets.
-pub use wanted::read_record;
-pub use wanted::{Held, OnLoss, Reason, Wanted};
+pub use desired::read_record;
+pub use desired::{AddressStatus, DesiredAddress, LossPolicy, LossReason};
 
 use crate::AddressError;
 use crate::address::Address;
@@ -25,115 +26,120 @@ use std::time::Duration;
 use tokio::sync::mpsc as commands;
 use worker::{Command, Worker};
 
-/// How long a takeover waits for an answer to its question who has the addresses.
-pub const ASK_BOUND: Duration = Duration::from_millis(10);
-/// Events that wait for a slow listener; more are dropped, with a word in the log.
-const EVENTS: usize = 1024;
+/// How long a takeover waits for a reply when it probes whether another host has the addresses.
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(10);
+/// The capacity of the event queue. If the handler is too slow, further events are dropped and a
+/// message is logged.
+const EVENT_QUEUE_CAPACITY: usize = 1024;
 
-/// What happened to an address.
+/// An event concerning a virtual address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// It is on its interface and announced.
-    Acquired(Held),
-    /// It was removed.
+    /// The address was added to its interface and announced.
+    Acquired(AddressStatus),
+    /// The address was removed.
     Released {
-        held: Held,
-        /// TCP connections that were reset, or why that could not be done. None: it was not wanted.
+        held: AddressStatus,
+        /// The number of TCP connections that were reset, or the reason why that failed. `None` if
+        /// no reset was requested.
         reset: Option<Result<usize, String>>,
     },
-    /// Somebody else claims it. Told again once a minute while he does.
-    RivalSeen {
-        /// Whose address it is here.
+    /// Another host claims the address. This is repeated once a minute while the conflict lasts.
+    ConflictDetected {
+        /// The local module that owns the address.
         module: String,
-        /// The address.
+        /// The virtual address.
         ip: IpAddr,
-        /// The interface on which he was heard.
+        /// The interface on which the claim was received.
         interface: String,
-        /// Who.
+        /// The MAC address of the other host.
         mac: MacAddr,
-        /// False: before it was taken here.
+        /// False if the claim was seen before this node acquired the address.
         held: bool,
     },
-    /// It is not where it should be. With [`OnLoss::Restore`] it will be put back.
-    Lost(Held),
-    /// It was put back and announced.
-    Restored(Held),
-    /// It could not be put back; this is tried again.
+    /// The address has disappeared from its interface. With [`LossPolicy::Restore`], it will be
+    /// added again.
+    Lost(AddressStatus),
+    /// The address was added again and announced.
+    Restored(AddressStatus),
+    /// The address could not be restored. The attempt will be repeated.
     RestoreFailed {
-        /// What was to be put back.
-        held: Held,
-        /// What the kernel said.
-        why: String,
+        /// The address to restore.
+        held: AddressStatus,
+        /// The error from the kernel.
+        reason: String,
     },
 }
 
-/// Why something could not be done.
+/// An error from the address manager.
 #[derive(Debug, thiserror::Error)]
 pub enum VipError {
-    /// No address to begin with.
-    #[error("{address} cannot be a virtual address: {why}")]
-    Bad {
-        /// As it was given.
+    /// The address is not valid as a virtual address.
+    #[error("{address} cannot be a virtual address: {reason}")]
+    InvalidAddress {
+        /// The address as it was specified.
         address: String,
-        /// And what to write.
-        why: String,
+        /// The problem and how to correct it.
+        reason: String,
     },
-    #[error("no interface for {ip}: {why}")]
+    #[error("no interface for {ip}: {err}")]
     NoInterface {
-        /// The address.
+        /// The virtual address.
         ip: IpAddr,
-        /// Why not.
+        /// The reason why no interface could be selected.
         #[source]
-        why: FindError,
+        err: FindError,
     },
-    /// Another module has it.
+    /// Another module on this node holds the address.
     #[error(
-        "{ip} belongs to module {module} on this node: release it there, or choose another address"
+        "{ip} belongs to module {module} on this node; release it there, or choose another address"
     )]
-    Taken {
-        /// The address.
+    InUse {
+        /// The virtual address.
         ip: IpAddr,
-        /// Whose it is.
+        /// The module that holds it.
         module: String,
     },
-    /// No packet socket.
-    #[error("cannot announce on {interface}: {why} (CAP_NET_RAW is needed)")]
+    /// The packet socket could not be opened.
+    #[error("failed to announce on {interface}: {err} (CAP_NET_RAW is required)")]
     Announce {
-        /// Where.
+        /// The name of the interface.
         interface: String,
-        /// What the kernel said.
-        why: std::io::Error,
+        /// The error from the kernel.
+        err: std::io::Error,
     },
-    /// The kernel did not do it.
-    #[error("{ip} on {interface}: {why}")]
+    /// Adding or removing the address failed.
+    #[error("{ip} on {interface}: {err}")]
     Address {
-        /// The address.
+        /// The virtual address.
         ip: IpAddr,
-        /// Where.
+        /// The name of the interface.
         interface: String,
-        /// What it said.
+        /// The error from the kernel.
         #[source]
-        why: AddressError,
+        err: AddressError,
     },
-    /// Interfaces could not be listed.
-    #[error("cannot look at this node's interfaces: {0}")]
-    Look(#[source] AddressError),
-    /// The record of addresses.
+    /// The interfaces could not be listed.
+    #[error("failed to list this node's interfaces: {0}")]
+    ListInterfaces(#[source] AddressError),
+    /// The file that records the held addresses could not be read or written.
     #[error(
-        "the record of virtual addresses {path}: {why}; remove addresses that a dead daemon left by hand (ip address del), then this file"
+        "failed to access the record of virtual addresses {path}: {reason}; manually remove any addresses left by a dead daemon (ip address del), then delete this file"
     )]
     Record {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What failed.
-        why: String,
+        /// A description of the failure.
+        reason: String,
     },
-    /// A thread or its runtime could not be started, or has ended.
-    #[error("the thread for virtual addresses: {0}")]
+    /// A thread or its runtime could not be started, or has exited.
+    #[error("the virtual address thread failed: {0}")]
     Thread(String),
 }
 
-/// See the module. Dropping it leaves the addresses where they are, unannounced and unwatched: call
+/// The manager of this node's virtual addresses; see the module documentation.
+///
+/// Dropping it leaves the addresses in place, but no longer announces or monitors them. Call
 /// [`Manager::release`] first, or [`Manager::clean_stale`] in the next daemon.
 pub struct Manager {
     commands: commands::UnboundedSender<Command>,
@@ -141,111 +147,130 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// `record`: the file in which held addresses are noted, one for each daemon; its directory must exist. `report` is
-    /// told what happens, in a thread of its own. Works in the network namespace of the calling thread.
+    /// Starts a manager in the network namespace of the calling thread.
+    ///
+    /// `record` is the file that lists the held addresses. Each daemon needs its own, and its
+    /// directory must exist. `report` is called for each event, in a separate thread.
     ///
     /// # Errors
-    /// Its threads or its socket to the kernel cannot be made.
+    /// The threads or the rtnetlink socket cannot be created.
     pub fn new(
         record: &Path,
         report: impl Fn(Event) + Send + 'static,
     ) -> Result<Manager, VipError> {
-        let failed = |why: std::io::Error| VipError::Thread(why.to_string());
-        let (events, to_tell) = mpsc::sync_channel(EVENTS);
-        let (commands, to_do) = commands::unbounded_channel();
+        let thread_error = |err: std::io::Error| VipError::Thread(err.to_string());
+        let (events, event_receiver) = mpsc::sync_channel(EVENT_QUEUE_CAPACITY);
+        let (commands, command_receiver) = commands::unbounded_channel();
         let (started, start) = mpsc::channel();
         let record = record.to_owned();
-        // It ends with the last sender, which the worker and its announcers hold.
+        // The thread exits when the last sender is dropped. The worker and its announcers hold the
+        // senders.
         std::thread::Builder::new()
             .name("vip-report".into())
-            .spawn(move || to_tell.into_iter().for_each(report))
-            .map_err(failed)?;
+            .spawn(move || event_receiver.into_iter().for_each(report))
+            .map_err(thread_error)?;
         let work = move || {
             let runtime = match tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
             {
                 Ok(runtime) => runtime,
-                Err(why) => return drop(started.send(Err(failed(why)))),
+                Err(err) => return drop(started.send(Err(thread_error(err)))),
             };
             runtime.block_on(async {
                 match Worker::new(record, events) {
                     Ok(worker) => {
                         drop(started.send(Ok(())));
-                        worker.run(to_do).await;
+                        worker.run(command_receiver).await;
                     }
-                    Err(why) => drop(started.send(Err(why))),
+                    Err(err) => drop(started.send(Err(err))),
                 }
             });
         };
         let worker = std::thread::Builder::new()
             .name("vip".into())
             .spawn(work)
-            .map_err(failed)?;
-        start.recv().map_err(|_| ended())??;
+            .map_err(thread_error)?;
+        start.recv().map_err(|_| worker_exited())??;
         Ok(Manager {
             commands,
             worker: Some(worker),
         })
     }
 
-    /// Takes the addresses for `module`, all or none: asks who has them (at most [`ASK_BOUND`], and only to report it), adds
-    /// and announces each. When this returns they can be used. What the module holds already is announced anew.
-    pub fn acquire(&self, module: &str, wanted: &[Wanted]) -> Result<Vec<Held>, VipError> {
-        wanted::check_all(module, wanted)?;
-        self.ask(|answer| Command::Acquire {
+    /// Acquires all of the addresses for `module`, or none. It first probes for other hosts that
+    /// have them (for at most [`PROBE_TIMEOUT`], and only to report a conflict), then adds and
+    /// announces each. The addresses are usable when this returns. Addresses that the module
+    /// already holds are announced again.
+    pub fn acquire(
+        &self,
+        module: &str,
+        desired: &[DesiredAddress],
+    ) -> Result<Vec<AddressStatus>, VipError> {
+        desired::check_all(module, desired)?;
+        self.call_worker(|reply| Command::Acquire {
             module: module.to_owned(),
-            wanted: wanted.to_vec(),
-            answer,
+            desired: desired.to_vec(),
+            reply,
         })?
     }
 
-    /// Gives up all addresses of `module`. When one cannot be removed the others are all the same; it stays held, and
-    /// the call can be repeated.
+    /// Releases all addresses of `module`. If one cannot be removed, it remains held and the others
+    /// are still released; the call can be repeated.
     pub fn release(&self, module: &str) -> Result<(), VipError> {
-        self.ask(|answer| Command::Release {
+        self.call_worker(|reply| Command::Release {
             module: module.to_owned(),
-            answer,
+            reply,
         })?
     }
 
-    /// All addresses that are held, also those that are lost at the moment.
-    pub fn held(&self) -> Result<Vec<Held>, VipError> {
-        self.ask(|answer| Command::Held { answer })
+    /// Returns all held addresses, including those that are currently lost.
+    pub fn held_addresses(&self) -> Result<Vec<AddressStatus>, VipError> {
+        self.call_worker(|reply| Command::List { reply })
     }
 
-    /// Removes what a daemon that died has left on interfaces, by its record; gives what it removed. To be called
-    /// before the first [`Manager::new`] of a daemon: the dead one's kernel has gone on answering for its addresses.
+    /// Removes the addresses that a dead daemon left on the interfaces, according to its record,
+    /// and returns them. Call this before a daemon's first [`Manager::new`], because the kernel
+    /// keeps responding for those addresses.
     pub fn clean_stale(record: &Path) -> Result<Vec<Address>, VipError> {
-        Manager::clean_stale_but(record, &BTreeSet::new())
+        Manager::clean_stale_except(record, &BTreeSet::new())
     }
 
-    /// The same, but what belongs to these modules stays: they go on, and their addresses will be acquired again.
+    /// Like [`Manager::clean_stale`], but leaves the addresses of `modules`, which are still
+    /// running and will acquire them again.
     ///
     /// # Errors
-    /// The record cannot be read or written, or the kernel does not give an address up.
-    pub fn clean_stale_but(
+    /// The record cannot be read, or the kernel fails to remove an address.
+    pub fn clean_stale_except(
         record: &Path,
         modules: &BTreeSet<String>,
     ) -> Result<Vec<Address>, VipError> {
-        // In a thread of its own: the caller may be inside a runtime.
+        // Use a separate thread, because the caller may already be inside a runtime.
         std::thread::scope(|scope| {
             let work = || {
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
                     .build();
                 runtime
-                    .map_err(|why| VipError::Thread(why.to_string()))?
-                    .block_on(clean(record, modules))
+                    .map_err(|err| VipError::Thread(err.to_string()))?
+                    .block_on(remove_stale(record, modules))
             };
-            scope.spawn(work).join().unwrap_or_else(|_| Err(ended()))
+            scope
+                .spawn(work)
+                .join()
+                .unwrap_or_else(|_| Err(worker_exited()))
         })
     }
 
-    fn ask<T>(&self, command: impl FnOnce(mpsc::Sender<T>) -> Command) -> Result<T, VipError> {
-        let (answer, answered) = mpsc::channel();
-        self.commands.send(command(answer)).map_err(|_| ended())?;
-        answered.recv().map_err(|_| ended())
+    fn call_worker<T>(
+        &self,
+        command: impl FnOnce(mpsc::Sender<T>) -> Command,
+    ) -> Result<T, VipError> {
+        let (reply, response) = mpsc::channel();
+        self.commands
+            .send(command(reply))
+            .map_err(|_| worker_exited())?;
+        response.recv().map_err(|_| worker_exited())
     }
 }
 
@@ -254,49 +279,52 @@ impl Drop for Manager {
         let (closed, _) = commands::unbounded_channel();
         self.commands = closed;
         if let Some(worker) = self.worker.take() {
-            // A panic there has been seen on stderr.
+            // A panic in the worker has already been printed to stderr.
             let _ = worker.join();
         }
     }
 }
 
-fn ended() -> VipError {
-    VipError::Thread("it has ended; start the daemon again".into())
+fn worker_exited() -> VipError {
+    VipError::Thread("it has exited; restart the daemon".into())
 }
 
-async fn clean(path: &Path, going_on: &BTreeSet<String>) -> Result<Vec<Address>, VipError> {
-    let recorded = wanted::read_record(path)?;
-    let (mut removed, mut kept, mut failure) = (Vec::new(), Vec::new(), None);
+async fn remove_stale(
+    path: &Path,
+    running_modules: &BTreeSet<String>,
+) -> Result<Vec<Address>, VipError> {
+    let recorded = desired::read_record(path)?;
+    let (mut removed, mut retained, mut failure) = (Vec::new(), Vec::new(), None);
     if !recorded.is_empty() {
-        let netlink = Netlink::open().map_err(VipError::Look)?;
-        let snapshot = netlink.snapshot().await.map_err(VipError::Look)?;
-        for one in recorded {
-            if going_on.contains(&one.module) {
-                kept.push(one);
+        let netlink = Netlink::open().map_err(VipError::ListInterfaces)?;
+        let snapshot = netlink.snapshot().await.map_err(VipError::ListInterfaces)?;
+        for entry in recorded {
+            if running_modules.contains(&entry.module) {
+                retained.push(entry);
                 continue;
             }
             let Some(interface) = snapshot
-                .named(&one.interface)
-                .filter(|interface| snapshot.has(one.ip, interface.index))
+                .interface_by_name(&entry.interface)
+                .filter(|interface| snapshot.has_address(entry.ip, interface.index))
             else {
                 continue;
             };
-            match one.address().remove_from(&netlink, interface.index).await {
-                Ok(()) => removed.push(one.address()),
-                Err(why) => {
+            match entry.address().remove_from(&netlink, interface.index).await {
+                Ok(()) => removed.push(entry.address()),
+                Err(err) => {
                     failure = Some(VipError::Address {
-                        ip: one.ip,
-                        interface: one.interface.clone(),
-                        why,
+                        ip: entry.ip,
+                        interface: entry.interface.clone(),
+                        err,
                     });
-                    kept.push(one);
+                    retained.push(entry);
                 }
             }
         }
     }
-    if let Err(why) = wanted::write_record(path, kept) {
-        // What it says too much is looked for again, and not found.
-        tracing::warn!("{why}");
+    if let Err(err) = desired::write_record(path, retained) {
+        // Stale entries are harmless: the next cleanup does not find them on any interface.
+        tracing::warn!("{err}");
     }
     failure.map_or(Ok(removed), Err)
 }

@@ -1,5 +1,5 @@
-//! Ends the TCP connections of an address: both ends notice, the other one by a RST. Through the kernel's socket
-//! diagnosis (what `ss -K` uses).
+//! Resets the TCP connections of an address through the kernel's `sock_diag` interface, as `ss -K`
+//! does. Both ends notice; the remote end receives a RST.
 
 use rustix::io::Errno;
 use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
@@ -10,73 +10,76 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// The removal of an address does not wait longer for its connections.
-pub(super) const RESET_BOUND: Duration = Duration::from_millis(200);
-/// For one answer of the kernel.
-const BUFFER: usize = 64 << 10;
+/// The maximum time that the removal of an address spends resetting its connections.
+pub(super) const RESET_TIMEOUT: Duration = Duration::from_millis(200);
+/// The size of the buffer for one netlink response, in bytes.
+const BUFFER_SIZE: usize = 64 << 10;
 
-const BY_FAMILY: u16 = 20;
-const DESTROY: u16 = 21;
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
-const REQUEST: u16 = 1;
-const ACKNOWLEDGE: u16 = 4;
-const DUMP: u16 = 0x300;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const SOCK_DESTROY: u16 = 21;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
+const NLM_F_REQUEST: u16 = 1;
+const NLM_F_ACK: u16 = 4;
+const NLM_F_DUMP: u16 = 0x300;
 const TCP: u8 = 6;
 const INET: u8 = 2;
 const INET6: u8 = 10;
-/// Every state in which there is a peer: not closed, TIME-WAIT or listening.
-const CONNECTED: u32 = 0xfff & !(1 << 6 | 1 << 7 | 1 << 10);
+/// The mask of all TCP states that have a peer: all except CLOSE, TIME-WAIT and LISTEN.
+const CONNECTED_STATES: u32 = 0xfff & !(1 << 6 | 1 << 7 | 1 << 10);
 
-const HEADER: usize = 16;
-/// `struct inet_diag_msg`: family, state, timer, retransmissions, then the socket's id.
+const HEADER_LEN: usize = 16;
+/// The offset of the socket ID in `struct inet_diag_msg`, after family, state, timer and
+/// retransmissions.
 const ID_OFFSET: usize = 4;
-/// `struct inet_diag_sockid`: ports, source, destination, interface, cookie.
-const ID: usize = 48;
+/// The size of `struct inet_diag_sockid`: ports, source, destination, interface and cookie.
+const ID_LEN: usize = 48;
 const SOURCE: std::ops::Range<usize> = 4..20;
 
-type Id = [u8; ID];
+type SocketId = [u8; ID_LEN];
 
-/// Ends the connections whose local address is `ip`; gives their number. A listening socket stays.
-pub(super) fn connections(ip: IpAddr, bound: Duration) -> Result<usize, String> {
-    let deadline = Instant::now() + bound;
-    // A socket for IPv6 that speaks IPv4 is listed with the former.
+/// Resets the connections whose local address is `ip` and returns their number. Listening sockets
+/// are not affected.
+pub(super) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, String> {
+    let deadline = Instant::now() + timeout;
+    // An IPv6 socket that carries an IPv4 connection is listed under IPv6.
     let families: &[u8] = if ip.is_ipv4() {
         &[INET, INET6]
     } else {
         &[INET6]
     };
-    let mut ended = 0;
+    let mut reset_count = 0;
     for family in families {
-        let diagnosis = Diagnosis::open().map_err(|why| format!("no socket diagnosis: {why}"))?;
-        let found = diagnosis
+        let socket = DiagSocket::open()
+            .map_err(|err| format!("failed to open the sock_diag socket: {err}"))?;
+        let found = socket
             .list(*family, ip)
-            .map_err(|why| format!("cannot list connections: {why}"))?;
+            .map_err(|err| format!("failed to list connections: {err}"))?;
         for id in found {
             if Instant::now() > deadline {
                 return Err(format!(
-                    "{ended} connections were reset, for more there was no time"
+                    "timed out after resetting {reset_count} connections"
                 ));
             }
-            match diagnosis.destroy(*family, &id) {
-                Ok(()) => ended += 1,
+            match socket.destroy(*family, &id) {
+                Ok(()) => reset_count += 1,
                 Err(Errno::NOENT) => {}
                 Err(Errno::OPNOTSUPP) => {
                     return Err("the kernel was built without INET_DIAG_DESTROY".into());
                 }
-                Err(why) => return Err(format!("cannot reset a connection: {why}")),
+                Err(err) => return Err(format!("failed to reset a connection: {err}")),
             }
         }
     }
-    Ok(ended)
+    Ok(reset_count)
 }
 
-struct Diagnosis {
+struct DiagSocket {
     fd: OwnedFd,
 }
 
-impl Diagnosis {
-    fn open() -> Result<Diagnosis, Errno> {
+impl DiagSocket {
+    fn open() -> Result<DiagSocket, Errno> {
         let fd = socket_with(
             AddressFamily::NETLINK,
             SocketType::RAW,
@@ -84,78 +87,86 @@ impl Diagnosis {
             Some(SOCK_DIAG),
         )?;
         bind(&fd, &SocketAddrNetlink::new(0, 0))?;
-        // The kernel answers at once; should it not, the caller goes on.
+        // The kernel normally responds immediately. The timeout keeps the caller from hanging if it
+        // does not.
         rustix::net::sockopt::set_socket_timeout(
             &fd,
             rustix::net::sockopt::Timeout::Recv,
-            Some(RESET_BOUND),
+            Some(RESET_TIMEOUT),
         )?;
-        Ok(Diagnosis { fd })
+        Ok(DiagSocket { fd })
     }
 
-    fn ask(&self, kind: u16, flags: u16, family: u8, id: &Id) -> Result<(), Errno> {
+    fn send_request(&self, kind: u16, flags: u16, family: u8, id: &SocketId) -> Result<(), Errno> {
         sendto(
             &self.fd,
-            &request(kind, flags, family, id),
+            &encode_request(kind, flags, family, id),
             SendFlags::empty(),
             &SocketAddrNetlink::new(0, 0),
         )?;
         Ok(())
     }
 
-    fn list(&self, family: u8, ip: IpAddr) -> Result<Vec<Id>, Errno> {
-        self.ask(BY_FAMILY, REQUEST | DUMP, family, &[0; ID])?;
+    fn list(&self, family: u8, ip: IpAddr) -> Result<Vec<SocketId>, Errno> {
+        self.send_request(
+            SOCK_DIAG_BY_FAMILY,
+            NLM_F_REQUEST | NLM_F_DUMP,
+            family,
+            &[0; ID_LEN],
+        )?;
         let mut found = Vec::new();
-        let mut buffer = vec![0; BUFFER];
+        let mut buffer = vec![0; BUFFER_SIZE];
         loop {
             let (_, length) = recv(&self.fd, &mut buffer[..], RecvFlags::empty())?;
-            for (kind, body) in messages(&buffer[..length.min(BUFFER)]) {
+            for (kind, body) in messages(&buffer[..length.min(BUFFER_SIZE)]) {
                 match kind {
-                    DONE => return Ok(found),
-                    ERROR => return Err(errno(body).err().unwrap_or(Errno::IO)),
-                    BY_FAMILY => found.extend(id(body).filter(|id| source(family, id) == ip)),
+                    NLMSG_DONE => return Ok(found),
+                    NLMSG_ERROR => return Err(parse_errno(body).err().unwrap_or(Errno::IO)),
+                    SOCK_DIAG_BY_FAMILY => found.extend(
+                        parse_socket_id(body).filter(|id| source_address(family, id) == ip),
+                    ),
                     _ => {}
                 }
             }
         }
     }
 
-    fn destroy(&self, family: u8, id: &Id) -> Result<(), Errno> {
-        self.ask(DESTROY, REQUEST | ACKNOWLEDGE, family, id)?;
+    fn destroy(&self, family: u8, id: &SocketId) -> Result<(), Errno> {
+        self.send_request(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, family, id)?;
         let mut buffer = [0; 1024];
         let (_, length) = recv(&self.fd, &mut buffer[..], RecvFlags::empty())?;
         match messages(&buffer[..length.min(1024)]).next() {
-            Some((ERROR, body)) => errno(body),
+            Some((NLMSG_ERROR, body)) => parse_errno(body),
             _ => Err(Errno::IO),
         }
     }
 }
 
-/// Header and `struct inet_diag_req_v2`.
-fn request(kind: u16, flags: u16, family: u8, id: &Id) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEADER + 8 + ID);
-    bytes.extend_from_slice(&((HEADER + 8 + ID) as u32).to_ne_bytes());
+/// Encodes a netlink header followed by `struct inet_diag_req_v2`.
+fn encode_request(kind: u16, flags: u16, family: u8, id: &SocketId) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(HEADER_LEN + 8 + ID_LEN);
+    bytes.extend_from_slice(&((HEADER_LEN + 8 + ID_LEN) as u32).to_ne_bytes());
     bytes.extend_from_slice(&kind.to_ne_bytes());
     bytes.extend_from_slice(&flags.to_ne_bytes());
     bytes.extend_from_slice(&[0; 8]); // sequence, port
     bytes.extend_from_slice(&[family, TCP, 0, 0]);
-    bytes.extend_from_slice(&CONNECTED.to_ne_bytes());
+    bytes.extend_from_slice(&CONNECTED_STATES.to_ne_bytes());
     bytes.extend_from_slice(id);
     bytes
 }
 
-/// Kind and body of each message; ends at what is not whole.
+/// Iterates over the type and body of each netlink message, and stops at a truncated one.
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
         let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
-        let body = bytes.get(HEADER..length)?;
+        let body = bytes.get(HEADER_LEN..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some((kind, body))
     })
 }
 
-fn errno(body: &[u8]) -> Result<(), Errno> {
+fn parse_errno(body: &[u8]) -> Result<(), Errno> {
     match body
         .get(..4)
         .and_then(|code| code.try_into().ok())
@@ -167,12 +178,12 @@ fn errno(body: &[u8]) -> Result<(), Errno> {
     }
 }
 
-fn id(body: &[u8]) -> Option<Id> {
-    body.get(ID_OFFSET..ID_OFFSET + ID)?.try_into().ok()
+fn parse_socket_id(body: &[u8]) -> Option<SocketId> {
+    body.get(ID_OFFSET..ID_OFFSET + ID_LEN)?.try_into().ok()
 }
 
-fn source(family: u8, id: &Id) -> IpAddr {
-    let bytes: [u8; 16] = id[SOURCE].try_into().expect("sixteen bytes");
+fn source_address(family: u8, id: &SocketId) -> IpAddr {
+    let bytes: [u8; 16] = id[SOURCE].try_into().expect("the range is 16 bytes long");
     match family {
         INET => Ipv4Addr::new(bytes[0], bytes[1], bytes[2], bytes[3]).into(),
         _ => Ipv6Addr::from(bytes).to_canonical(),
@@ -185,25 +196,25 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_request_is_as_long_as_it_says() {
-        let bytes = request(DESTROY, REQUEST | ACKNOWLEDGE, INET, &[7; ID]);
+    fn request_length_matches_header() {
+        let bytes = encode_request(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, INET, &[7; ID_LEN]);
         assert_eq!(bytes.len(), 72);
         assert_eq!(bytes[..4], 72_u32.to_ne_bytes());
         assert_eq!(
             messages(&bytes).collect::<Vec<_>>(),
-            [(DESTROY, &bytes[HEADER..])]
+            [(SOCK_DESTROY, &bytes[HEADER_LEN..])]
         );
         assert_eq!(
-            CONNECTED, 0b1011_0011_1111,
+            CONNECTED_STATES, 0b1011_0011_1111,
             "established, SYN and FIN states, CLOSE-WAIT, LAST-ACK, CLOSING"
         );
     }
 
     proptest! {
         #[test]
-        fn nothing_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn parsers_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             for (_, body) in messages(&bytes) {
-                let _ = (errno(body), id(body).map(|id| source(INET6, &id)));
+                let _ = (parse_errno(body), parse_socket_id(body).map(|id| source_address(INET6, &id)));
             }
         }
     }

@@ -1,10 +1,12 @@
-//! The thread behind [`super::Manager`]: it performs the I/O for [`decide`], the pure function
-//! that evaluates a watched address.
+//! The thread behind [`super::Manager`]. It performs the I/O for [`decide`], the pure function that
+//! evaluates a watched address.
 
-use super::wanted::{self, Held, OnLoss, Reason, Recorded, Wanted};
-use super::{ASK_BOUND, Event, VipError, reset};
+use super::desired::{
+    self, AddressStatus, DesiredAddress, LossPolicy, LossReason, RecordedAddress,
+};
+use super::{Event, PROBE_TIMEOUT, VipError, reset};
 use crate::address::Address;
-use crate::announce::{Announcer, Rival};
+use crate::announce::{AddressConflict, Announcer};
 use crate::interface::{Interface, Netlink, Snapshot};
 use futures_util::StreamExt;
 use rtnetlink::MulticastGroup;
@@ -16,24 +18,25 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// Looked at even when the kernel says nothing: a notice may have been lost.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Between two looks: a storm of notices about others costs a bounded time.
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// The interval of checks without a netlink notification, in case one was lost.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum time between two checks, which bounds the cost of a burst of unrelated
+/// notifications.
+const MIN_CHECK_GAP: Duration = Duration::from_millis(20);
 
-/// What the daemon's threads ask for.
+/// A request from one of the daemon's threads.
 pub(super) enum Command {
     Acquire {
         module: String,
-        wanted: Vec<Wanted>,
-        answer: Sender<Result<Vec<Held>, VipError>>,
+        desired: Vec<DesiredAddress>,
+        reply: Sender<Result<Vec<AddressStatus>, VipError>>,
     },
     Release {
         module: String,
-        answer: Sender<Result<(), VipError>>,
+        reply: Sender<Result<(), VipError>>,
     },
-    Held {
-        answer: Sender<Vec<Held>>,
+    List {
+        reply: Sender<Vec<AddressStatus>>,
     },
 }
 
@@ -42,12 +45,12 @@ struct HeldAddress {
     address: Address,
     reset_connections: bool,
     announced: bool,
-    watched: Watched,
-    /// A failure to put it back was told.
-    told: bool,
+    watched: WatchState,
+    /// True if a failure to restore the address has already been reported.
+    restore_failure_reported: bool,
 }
 
-/// Whose an address is, for who hears rivals.
+/// Maps each address to its module, for the threads that detect address conflicts.
 type Owners = Arc<Mutex<BTreeMap<IpAddr, String>>>;
 
 pub(super) struct Worker {
@@ -55,20 +58,20 @@ pub(super) struct Worker {
     record: PathBuf,
     events: SyncSender<Event>,
     entries: Vec<HeldAddress>,
-    /// By number of interface.
+    /// The announcers by interface index.
     announcers: BTreeMap<u32, Announcer>,
     owners: Owners,
 }
 
-/// One wanted address and where it goes.
-struct Place {
-    wanted: Wanted,
+/// A desired address and the interface chosen for it.
+struct Placement {
+    desired: DesiredAddress,
     interface: Interface,
 }
 
 impl HeldAddress {
-    fn held(&self) -> Held {
-        Held {
+    fn status(&self) -> AddressStatus {
+        AddressStatus {
             module: self.module.clone(),
             ip: self.address.ip,
             prefix: self.address.prefix,
@@ -78,13 +81,13 @@ impl HeldAddress {
         }
     }
 
-    fn recorded(&self) -> Recorded {
+    fn to_record(&self) -> RecordedAddress {
         let Address {
             ip,
             prefix,
             interface,
         } = self.address.clone();
-        Recorded {
+        RecordedAddress {
             module: self.module.clone(),
             ip,
             prefix,
@@ -95,7 +98,7 @@ impl HeldAddress {
 
 impl Worker {
     pub(super) fn new(record: PathBuf, events: SyncSender<Event>) -> Result<Worker, VipError> {
-        let netlink = Netlink::open().map_err(VipError::Look)?;
+        let netlink = Netlink::open().map_err(VipError::ListInterfaces)?;
         Ok(Worker {
             netlink,
             record,
@@ -106,230 +109,243 @@ impl Worker {
         })
     }
 
-    /// Until nobody can command any more.
+    /// Runs until all command senders are dropped.
     pub(super) async fn run(mut self, mut commands: UnboundedReceiver<Command>) {
-        let mut notices = Notices::open();
-        let mut look = Instant::now() + LOOK_EVERY;
-        let mut looked = Instant::now();
+        let mut notifications = Notifications::open();
+        let mut next_check = Instant::now() + CHECK_INTERVAL;
+        let mut last_check = Instant::now();
         loop {
             tokio::select! {
                 biased;
                 command = commands.recv() => match command {
                     Some(command) => {
-                        self.obey(command).await;
+                        self.handle_command(command).await;
                         continue;
                     }
                     None => return,
                 },
-                // Before the notices: a storm of them does not put the look off.
-                () = tokio::time::sleep_until(look.into()) => {}
-                () = notices.next() => {
-                    look = look.min((looked + LOOK_PAUSE).max(Instant::now()));
+                // Polled before the notifications, so that a burst of them cannot postpone the
+                // check.
+                () = tokio::time::sleep_until(next_check.into()) => {}
+                () = notifications.next() => {
+                    next_check = next_check.min((last_check + MIN_CHECK_GAP).max(Instant::now()));
                     continue;
                 }
             }
-            let again = self.look().await;
-            looked = Instant::now();
-            look = again
-                .unwrap_or(looked + LOOK_EVERY)
-                .min(looked + LOOK_EVERY);
+            let recheck_at = self.check_addresses().await;
+            last_check = Instant::now();
+            next_check = recheck_at
+                .unwrap_or(last_check + CHECK_INTERVAL)
+                .min(last_check + CHECK_INTERVAL);
         }
     }
 
-    async fn obey(&mut self, command: Command) {
-        // Who asked may have gone: the work is done all the same.
+    async fn handle_command(&mut self, command: Command) {
+        // The command is executed even if the requester no longer waits for the reply.
         match command {
             Command::Acquire {
                 module,
-                wanted,
-                answer,
-            } => drop(answer.send(self.acquire(&module, wanted).await)),
-            Command::Release { module, answer } => drop(answer.send(self.release(&module).await)),
-            Command::Held { answer } => {
-                drop(answer.send(self.entries.iter().map(HeldAddress::held).collect()))
+                desired,
+                reply,
+            } => drop(reply.send(self.acquire(&module, desired).await)),
+            Command::Release { module, reply } => drop(reply.send(self.release(&module).await)),
+            Command::List { reply } => {
+                drop(reply.send(self.entries.iter().map(HeldAddress::status).collect()))
             }
         }
     }
 
-    async fn acquire(&mut self, module: &str, wanted: Vec<Wanted>) -> Result<Vec<Held>, VipError> {
-        let snapshot = self.netlink.snapshot().await.map_err(VipError::Look)?;
-        let places = self.places(module, wanted, &snapshot)?;
+    async fn acquire(
+        &mut self,
+        module: &str,
+        desired: Vec<DesiredAddress>,
+    ) -> Result<Vec<AddressStatus>, VipError> {
+        let snapshot = self
+            .netlink
+            .snapshot()
+            .await
+            .map_err(VipError::ListInterfaces)?;
+        let placements = self.choose_interfaces(module, desired, &snapshot)?;
         let before: Vec<IpAddr> = self.entries.iter().map(|entry| entry.address.ip).collect();
-        let fresh: Vec<IpAddr> = places
+        let new_ips: Vec<IpAddr> = placements
             .iter()
-            .map(|place| place.wanted.ip)
+            .map(|placement| placement.desired.ip)
             .filter(|ip| !before.contains(ip))
             .collect();
-        for place in &places {
-            self.note(module, place);
+        for placement in &placements {
+            self.track(module, placement);
         }
-        let outcome = match self.prepare(&places, &snapshot, &fresh) {
-            Ok(()) => self.put(&places).await,
-            Err(why) => Err(why),
+        let outcome = match self.prepare(&placements, &snapshot, &new_ips) {
+            Ok(()) => self.add_and_announce(&placements).await,
+            Err(err) => Err(err),
         };
-        if let Err(why) = outcome {
-            self.undo(&fresh).await;
-            return Err(why);
+        if let Err(err) = outcome {
+            self.roll_back(&new_ips).await;
+            return Err(err);
         }
-        let ours = |entry: &&HeldAddress| {
-            places
+        let is_requested = |entry: &&HeldAddress| {
+            placements
                 .iter()
-                .any(|place| place.wanted.ip == entry.address.ip)
+                .any(|placement| placement.desired.ip == entry.address.ip)
         };
-        let held: Vec<Held> = self
+        let held: Vec<AddressStatus> = self
             .entries
             .iter()
-            .filter(ours)
-            .map(HeldAddress::held)
+            .filter(is_requested)
+            .map(HeldAddress::status)
             .collect();
         held.iter()
-            .filter(|held| fresh.contains(&held.ip))
-            .for_each(|held| self.tell(Event::Acquired(held.clone())));
+            .filter(|held| new_ips.contains(&held.ip))
+            .for_each(|held| self.emit(Event::Acquired(held.clone())));
         Ok(held)
     }
 
-    /// Where everything goes, or why something goes nowhere; nothing is changed.
-    fn places(
+    /// Chooses an interface for each address, without changing anything. Fails if any address
+    /// cannot be placed.
+    fn choose_interfaces(
         &self,
         module: &str,
-        wanted: Vec<Wanted>,
+        desired: Vec<DesiredAddress>,
         snapshot: &Snapshot,
-    ) -> Result<Vec<Place>, VipError> {
-        let mut virtual_ones: Vec<IpAddr> =
+    ) -> Result<Vec<Placement>, VipError> {
+        let mut virtual_ips: Vec<IpAddr> =
             self.entries.iter().map(|entry| entry.address.ip).collect();
-        virtual_ones.extend(wanted.iter().map(|wanted| wanted.ip));
-        let place = |wanted: Wanted| {
-            let ip = wanted.ip;
-            let known = self.entries.iter().find(|entry| entry.address.ip == ip);
-            if let Some(other) = known.filter(|entry| entry.module != module) {
-                return Err(VipError::Taken {
+        virtual_ips.extend(desired.iter().map(|desired| desired.ip));
+        let placement = |desired: DesiredAddress| {
+            let ip = desired.ip;
+            let existing = self.entries.iter().find(|entry| entry.address.ip == ip);
+            if let Some(other) = existing.filter(|entry| entry.module != module) {
+                return Err(VipError::InUse {
                     ip,
                     module: other.module.clone(),
                 });
             }
-            let named = known
+            let named = existing
                 .map(|entry| entry.address.interface.as_str())
-                .or(wanted.interface.as_deref());
+                .or(desired.interface.as_deref());
             let interface = snapshot
-                .find(ip, named, &virtual_ones)
-                .map_err(|why| VipError::NoInterface { ip, why })?
+                .find(ip, named, &virtual_ips)
+                .map_err(|err| VipError::NoInterface { ip, err })?
                 .clone();
-            Ok(Place { wanted, interface })
+            Ok(Placement { desired, interface })
         };
-        wanted.into_iter().map(place).collect()
+        desired.into_iter().map(placement).collect()
     }
 
-    fn note(&mut self, module: &str, place: &Place) {
-        let Place { wanted, interface } = place;
-        let watched = Watched {
-            on_loss: wanted.on_loss,
+    fn track(&mut self, module: &str, placement: &Placement) {
+        let Placement { desired, interface } = placement;
+        let watched = WatchState {
+            on_loss: desired.on_loss,
             lost: None,
-            tried: None,
+            last_attempt: None,
         };
         let entry = HeldAddress {
             module: module.to_owned(),
             address: Address {
-                ip: wanted.ip,
-                prefix: wanted.prefix,
+                ip: desired.ip,
+                prefix: desired.prefix,
                 interface: interface.name.clone(),
             },
-            reset_connections: wanted.reset_connections,
+            reset_connections: desired.reset_connections,
             announced: interface.mac.is_some(),
             watched,
-            told: false,
+            restore_failure_reported: false,
         };
         match self
             .entries
             .iter_mut()
-            .find(|known| known.address.ip == wanted.ip)
+            .find(|existing| existing.address.ip == desired.ip)
         {
-            Some(known) => {
-                // Where it is and how it was added stays true.
-                let address = known.address.clone();
-                *known = HeldAddress { address, ..entry };
+            Some(existing) => {
+                // Keep the existing interface and prefix, because they describe the address as it
+                // was added.
+                let address = existing.address.clone();
+                *existing = HeldAddress { address, ..entry };
             }
             None => self.entries.push(entry),
         }
         self.owners
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .insert(wanted.ip, module.to_owned());
+            .insert(desired.ip, module.to_owned());
     }
 
-    /// All that can fail without a trace: sockets and the record. And the question, whose answers are only reported.
+    /// Performs the steps that leave nothing behind on failure: opens the sockets and writes the
+    /// record. Also probes for other holders of the new addresses; conflicts are only reported.
     fn prepare(
         &mut self,
-        places: &[Place],
+        placements: &[Placement],
         snapshot: &Snapshot,
-        fresh: &[IpAddr],
+        new_ips: &[IpAddr],
     ) -> Result<(), VipError> {
-        for place in places {
-            self.announcer(&place.interface, snapshot)?;
+        for placement in placements {
+            self.ensure_announcer(&placement.interface, snapshot)?;
         }
-        for place in places
+        for placement in placements
             .iter()
-            .filter(|place| fresh.contains(&place.wanted.ip))
+            .filter(|placement| new_ips.contains(&placement.desired.ip))
         {
-            if let Some(announcer) = self.announcers.get(&place.interface.index) {
-                announcer.ask(place.wanted.ip);
+            if let Some(announcer) = self.announcers.get(&placement.interface.index) {
+                announcer.probe(placement.desired.ip);
             }
         }
-        self.record();
-        let deadline = Instant::now() + ASK_BOUND;
+        self.save_record();
+        let deadline = Instant::now() + PROBE_TIMEOUT;
         for (index, announcer) in &self.announcers {
-            let asked = places.iter().filter(|place| {
-                place.interface.index == *index && fresh.contains(&place.wanted.ip)
+            let probed = placements.iter().filter(|placement| {
+                placement.interface.index == *index && new_ips.contains(&placement.desired.ip)
             });
-            let asked: Vec<IpAddr> = asked.map(|place| place.wanted.ip).collect();
-            if !asked.is_empty() {
-                announcer.answers(&asked, deadline);
+            let probed: Vec<IpAddr> = probed.map(|placement| placement.desired.ip).collect();
+            if !probed.is_empty() {
+                announcer.wait_for_conflicts(&probed, deadline);
             }
         }
         Ok(())
     }
 
-    async fn put(&mut self, places: &[Place]) -> Result<(), VipError> {
-        for place in places {
+    async fn add_and_announce(&mut self, placements: &[Placement]) -> Result<(), VipError> {
+        for placement in placements {
             let Some(entry) = self
                 .entries
                 .iter()
-                .find(|entry| entry.address.ip == place.wanted.ip)
+                .find(|entry| entry.address.ip == placement.desired.ip)
             else {
                 continue;
             };
             let added = entry
                 .address
-                .add_to(&self.netlink, place.interface.index)
+                .add_to(&self.netlink, placement.interface.index)
                 .await;
-            added.map_err(|why| VipError::Address {
-                ip: place.wanted.ip,
-                interface: place.interface.name.clone(),
-                why,
+            added.map_err(|err| VipError::Address {
+                ip: placement.desired.ip,
+                interface: placement.interface.name.clone(),
+                err,
             })?;
-            if let Some(announcer) = self.announcers.get(&place.interface.index) {
-                announcer.announce(place.wanted.ip);
+            if let Some(announcer) = self.announcers.get(&placement.interface.index) {
+                announcer.announce(placement.desired.ip);
             }
         }
         Ok(())
     }
 
-    /// After a failed takeover: what it added goes again. What cannot be removed stays in the record.
-    async fn undo(&mut self, fresh: &[IpAddr]) {
-        for ip in fresh {
-            let Some(at) = self
+    /// Removes the addresses that a failed acquisition has added. Any that cannot be removed stay
+    /// in the record.
+    async fn roll_back(&mut self, new_ips: &[IpAddr]) {
+        for ip in new_ips {
+            let Some(position) = self
                 .entries
                 .iter()
                 .position(|entry| entry.address.ip == *ip)
             else {
                 continue;
             };
-            match self.take_off(at).await {
-                Ok(()) => drop(self.forget(at)),
-                Err(why) => tracing::warn!("{why}"),
+            match self.remove_from_interface(position).await {
+                Ok(()) => drop(self.untrack(position)),
+                Err(err) => tracing::warn!("{err}"),
             }
         }
-        self.drop_idle();
-        self.record();
+        self.drop_idle_announcers();
+        self.save_record();
     }
 
     async fn release(&mut self, module: &str) -> Result<(), VipError> {
@@ -341,42 +357,49 @@ impl Worker {
             .map(|entry| entry.address.ip)
             .collect();
         for ip in addresses {
-            let Some(at) = self.entries.iter().position(|entry| entry.address.ip == ip) else {
+            let Some(position) = self.entries.iter().position(|entry| entry.address.ip == ip)
+            else {
                 continue;
             };
-            // Before the address goes: without it the kernel sends no RST.
-            let reset = self.entries[at]
+            // Reset connections first, because the kernel cannot send a RST once the address is
+            // gone.
+            let reset = self.entries[position]
                 .reset_connections
-                .then(|| reset::connections(ip, reset::RESET_BOUND));
-            match self.take_off(at).await {
+                .then(|| reset::reset_connections(ip, reset::RESET_TIMEOUT));
+            match self.remove_from_interface(position).await {
                 Ok(()) => {
-                    let held = self.forget(at).held();
-                    self.tell(Event::Released { held, reset });
+                    let held = self.untrack(position).status();
+                    self.emit(Event::Released { held, reset });
                 }
-                Err(why) => failure = Some(why),
+                Err(err) => failure = Some(err),
             }
         }
-        self.drop_idle();
-        self.record();
+        self.drop_idle_announcers();
+        self.save_record();
         failure.map_or(Ok(()), Err)
     }
 
-    /// Silences it, then removes it. An interface that is gone has taken it along.
-    async fn take_off(&mut self, at: usize) -> Result<(), VipError> {
-        let entry = &self.entries[at];
+    /// Stops announcing an address and removes it. If its interface no longer exists, neither does
+    /// the address.
+    async fn remove_from_interface(&mut self, position: usize) -> Result<(), VipError> {
+        let entry = &self.entries[position];
         let (ip, name) = (entry.address.ip, entry.address.interface.clone());
         self.announcers
             .values()
             .for_each(|announcer| announcer.withdraw(ip));
-        let failed = |why| VipError::Address {
+        let failed = |err| VipError::Address {
             ip,
             interface: name.clone(),
-            why,
+            err,
         };
-        let snapshot = self.netlink.snapshot().await.map_err(VipError::Look)?;
+        let snapshot = self
+            .netlink
+            .snapshot()
+            .await
+            .map_err(VipError::ListInterfaces)?;
         match snapshot
-            .named(&name)
-            .filter(|interface| snapshot.has(ip, interface.index))
+            .interface_by_name(&name)
+            .filter(|interface| snapshot.has_address(ip, interface.index))
         {
             Some(interface) => entry
                 .address
@@ -387,8 +410,8 @@ impl Worker {
         }
     }
 
-    fn forget(&mut self, at: usize) -> HeldAddress {
-        let entry = self.entries.remove(at);
+    fn untrack(&mut self, position: usize) -> HeldAddress {
+        let entry = self.entries.remove(position);
         self.owners
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -396,30 +419,33 @@ impl Worker {
         entry
     }
 
-    fn drop_idle(&mut self) {
+    fn drop_idle_announcers(&mut self) {
         self.announcers.retain(|_, announcer| !announcer.is_idle());
     }
 
-    /// For a manager after this one. Without room for it the service comes first: a takeover does not fail for want of a few bytes.
-    fn record(&self) {
-        if let Err(why) = wanted::write_record(
+    /// Writes the record for a later manager. A failure is only logged, because a full disk must
+    /// not prevent a takeover.
+    fn save_record(&self) {
+        if let Err(err) = desired::write_record(
             &self.record,
-            self.entries.iter().map(HeldAddress::recorded).collect(),
+            self.entries.iter().map(HeldAddress::to_record).collect(),
         ) {
-            tracing::warn!(
-                "{why}: after a crash of the daemon the addresses have to be removed by hand"
-            );
+            tracing::warn!("{err}: if the daemon crashes, the addresses must be removed manually");
         }
     }
 
-    /// Makes sure that an Ethernet interface has an announcer that knows its present state.
-    fn announcer(&mut self, interface: &Interface, snapshot: &Snapshot) -> Result<(), VipError> {
+    /// Ensures that an Ethernet interface has an announcer with up-to-date interface state.
+    fn ensure_announcer(
+        &mut self,
+        interface: &Interface,
+        snapshot: &Snapshot,
+    ) -> Result<(), VipError> {
         let Some(mac) = interface.mac else {
             return Ok(());
         };
         let link_local = snapshot.link_local(interface.index);
-        if let Some(known) = self.announcers.get(&interface.index) {
-            known.update(mac, snapshot.macs(), link_local);
+        if let Some(existing) = self.announcers.get(&interface.index) {
+            existing.update(mac, snapshot.macs(), link_local);
             return Ok(());
         }
         let (events, owners, name) = (
@@ -427,17 +453,17 @@ impl Worker {
             self.owners.clone(),
             interface.name.clone(),
         );
-        let on_rival = move |rival: Rival| {
+        let on_rival = move |rival: AddressConflict| {
             let module = owners
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .get(&rival.ip)
                 .cloned();
             if let Some(module) = module {
-                let Rival { ip, mac, announced } = rival;
+                let AddressConflict { ip, mac, announced } = rival;
                 send(
                     &events,
-                    Event::RivalSeen {
+                    Event::ConflictDetected {
                         module,
                         ip,
                         interface: name.clone(),
@@ -448,23 +474,24 @@ impl Worker {
             }
         };
         let opened = Announcer::open(interface, snapshot.macs(), link_local, Box::new(on_rival));
-        let announcer = opened.map_err(|why| VipError::Announce {
+        let announcer = opened.map_err(|err| VipError::Announce {
             interface: interface.name.clone(),
-            why,
+            err,
         })?;
         self.announcers.insert(interface.index, announcer);
         Ok(())
     }
 
-    /// Compares what is held with what is there. Gives when to look again, if that must be soon.
-    async fn look(&mut self) -> Option<Instant> {
+    /// Compares the held addresses with the kernel's state. Returns the time of the next check if
+    /// one is needed early.
+    async fn check_addresses(&mut self) -> Option<Instant> {
         if self.entries.is_empty() {
             return None;
         }
         let snapshot = match self.netlink.snapshot().await {
             Ok(snapshot) => snapshot,
-            Err(why) => {
-                tracing::warn!("cannot look at this node's interfaces: {why}");
+            Err(err) => {
+                tracing::warn!("failed to query this node's interfaces: {err}");
                 return None;
             }
         };
@@ -476,65 +503,65 @@ impl Worker {
         });
         for interface in &snapshot.interfaces {
             if self.announcers.contains_key(&interface.index) {
-                // Cannot fail: it is open already.
-                let _ = self.announcer(interface, &snapshot);
+                // This cannot fail, because the announcer is already open.
+                let _ = self.ensure_announcer(interface, &snapshot);
             }
         }
-        let mut again: Option<Instant> = None;
-        for at in 0..self.entries.len() {
-            let next = self.watch(at, &snapshot).await;
-            again = [again, next].into_iter().flatten().min();
+        let mut recheck_at: Option<Instant> = None;
+        for position in 0..self.entries.len() {
+            let next = self.check_address(position, &snapshot).await;
+            recheck_at = [recheck_at, next].into_iter().flatten().min();
         }
-        again
+        recheck_at
     }
 
-    async fn watch(&mut self, at: usize, snapshot: &Snapshot) -> Option<Instant> {
+    async fn check_address(&mut self, position: usize, snapshot: &Snapshot) -> Option<Instant> {
         let now = Instant::now();
-        let entry = &mut self.entries[at];
-        let seen = missing(snapshot, entry.address.ip, &entry.address.interface);
-        let decision = decide(&entry.watched, seen, now);
+        let entry = &mut self.entries[position];
+        let observed = loss_reason(snapshot, entry.address.ip, &entry.address.interface);
+        let decision = decide(&entry.watched, observed, now);
         if let Some(reason) = decision.lost {
             entry.watched.lost = Some(reason);
-            let held = entry.held();
-            self.tell(Event::Lost(held));
+            let held = entry.status();
+            self.emit(Event::Lost(held));
         }
         if !decision.restore {
-            return decision.again;
+            return decision.recheck_at;
         }
-        self.entries[at].watched.tried = Some(now);
-        match self.restore(at, snapshot).await {
+        self.entries[position].watched.last_attempt = Some(now);
+        match self.restore(position, snapshot).await {
             Ok(()) => {
-                let entry = &mut self.entries[at];
-                (entry.watched.lost, entry.told) = (None, false);
-                let held = entry.held();
-                self.tell(Event::Restored(held));
+                let entry = &mut self.entries[position];
+                (entry.watched.lost, entry.restore_failure_reported) = (None, false);
+                let held = entry.status();
+                self.emit(Event::Restored(held));
                 None
             }
-            Err(why) => {
-                let entry = &mut self.entries[at];
-                let held = entry.held();
-                if !std::mem::replace(&mut entry.told, true) {
-                    self.tell(Event::RestoreFailed {
+            Err(err) => {
+                let entry = &mut self.entries[position];
+                let held = entry.status();
+                if !std::mem::replace(&mut entry.restore_failure_reported, true) {
+                    self.emit(Event::RestoreFailed {
                         held,
-                        why: why.to_string(),
+                        reason: err.to_string(),
                     });
                 }
-                Some(now + RESTORE_PAUSE)
+                Some(now + RESTORE_INTERVAL)
             }
         }
     }
 
-    async fn restore(&mut self, at: usize, snapshot: &Snapshot) -> Result<(), VipError> {
-        let address = self.entries[at].address.clone();
-        let failed = |why| VipError::Address {
+    async fn restore(&mut self, position: usize, snapshot: &Snapshot) -> Result<(), VipError> {
+        let address = self.entries[position].address.clone();
+        let failed = |err| VipError::Address {
             ip: address.ip,
             interface: address.interface.clone(),
-            why,
+            err,
         };
-        let Some(interface) = snapshot.named(&address.interface) else {
+        let Some(interface) = snapshot.interface_by_name(&address.interface) else {
             return Ok(());
         };
-        self.announcer(interface, snapshot)?;
+        self.ensure_announcer(interface, snapshot)?;
         address
             .add_to(&self.netlink, interface.index)
             .await
@@ -545,20 +572,20 @@ impl Worker {
         Ok(())
     }
 
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         send(&self.events, event);
     }
 }
 
-/// Never waits: a listener that hangs must not hold up a takeover.
+/// Sends an event without blocking, because a hung listener must not delay a takeover.
 fn send(events: &SyncSender<Event>, event: Event) {
-    if let Err(why) = events.try_send(event) {
-        tracing::warn!("nobody takes events about virtual addresses: {why}");
+    if let Err(err) = events.try_send(event) {
+        tracing::warn!("dropped a virtual address event: {err}");
     }
 }
 
-/// What the kernel says about links and addresses, unasked.
-struct Notices {
+/// A subscription to the kernel's netlink notifications about links and addresses.
+struct Notifications {
     source: Option<Source>,
 }
 
@@ -567,8 +594,8 @@ struct Source {
     messages: std::pin::Pin<Box<dyn futures_util::Stream<Item = ()>>>,
 }
 
-impl Notices {
-    fn open() -> Notices {
+impl Notifications {
+    fn open() -> Notifications {
         let groups = [
             MulticastGroup::Link,
             MulticastGroup::Ipv4Ifaddr,
@@ -579,29 +606,29 @@ impl Notices {
                 serving: tokio::spawn(connection),
                 messages: Box::pin(messages.map(drop)),
             }),
-            Err(why) => {
+            Err(err) => {
                 tracing::warn!(
-                    "the kernel's notices about addresses cannot be had, they are looked at every {LOOK_EVERY:?}: {why}"
+                    "failed to subscribe to address notifications, polling every {CHECK_INTERVAL:?} instead: {err}"
                 );
                 None
             }
         };
-        Notices { source }
+        Notifications { source }
     }
 
-    /// After the next one. A source that ended is opened again.
+    /// Waits for the next notification. Reopens the subscription if it has ended.
     async fn next(&mut self) {
         if let Some(source) = &mut self.source
             && source.messages.next().await.is_some()
         {
             return;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
-        *self = Notices::open();
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        *self = Notifications::open();
     }
 }
 
-impl Drop for Notices {
+impl Drop for Notifications {
     fn drop(&mut self) {
         if let Some(source) = &self.source {
             source.serving.abort();
@@ -609,69 +636,71 @@ impl Drop for Notices {
     }
 }
 
-/// Between putting an address back and doing so again: whoever deletes it always shall not keep us busy.
-pub(super) const RESTORE_PAUSE: Duration = Duration::from_secs(1);
+/// The minimum time between two attempts to restore an address, so that a process that keeps
+/// deleting it cannot cause a busy loop.
+pub(super) const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is remembered of a watched address.
+/// The state of a watched address.
 #[derive(Clone, Debug)]
-pub(super) struct Watched {
-    pub(super) on_loss: OnLoss,
-    pub(super) lost: Option<Reason>,
-    /// When it was last put back, or that was tried.
-    pub(super) tried: Option<Instant>,
+pub(super) struct WatchState {
+    pub(super) on_loss: LossPolicy,
+    pub(super) lost: Option<LossReason>,
+    /// The time of the last attempt to restore the address.
+    pub(super) last_attempt: Option<Instant>,
 }
 
-/// In this order.
+/// The actions to take for a watched address, in field order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Decision {
-    /// Tell that it is lost.
-    pub(super) lost: Option<Reason>,
-    /// Put it back; then announce it and tell.
+    /// Report that the address is lost, for this reason.
+    pub(super) lost: Option<LossReason>,
+    /// Restore the address, then announce it and report that.
     pub(super) restore: bool,
-    /// Not yet: look again then.
-    pub(super) again: Option<Instant>,
+    /// Restoring is rate-limited; check again at this time.
+    pub(super) recheck_at: Option<Instant>,
 }
 
-/// Whether `ip` is where it should be: on the interface called `name`.
-pub(super) fn missing(snapshot: &Snapshot, ip: IpAddr, name: &str) -> Option<Reason> {
-    match snapshot.named(name) {
-        None => Some(Reason::InterfaceGone),
-        // Its addresses may be gone as well: the kernel removes those of IPv6.
-        Some(interface) if !interface.up => Some(Reason::InterfaceDown),
-        Some(interface) if !interface.carrier => Some(Reason::NoCarrier),
-        Some(interface) if !snapshot.has(ip, interface.index) => Some(Reason::Deleted),
+/// Returns the reason why `ip` is not usable on interface `name`, or `None` if it is.
+pub(super) fn loss_reason(snapshot: &Snapshot, ip: IpAddr, name: &str) -> Option<LossReason> {
+    match snapshot.interface_by_name(name) {
+        None => Some(LossReason::InterfaceGone),
+        // Checked before the address itself, because the kernel removes the IPv6 addresses of an
+        // interface that goes down.
+        Some(interface) if !interface.up => Some(LossReason::InterfaceDown),
+        Some(interface) if !interface.carrier => Some(LossReason::NoCarrier),
+        Some(interface) if !snapshot.has_address(ip, interface.index) => Some(LossReason::Deleted),
         Some(_) => None,
     }
 }
 
-/// One table: `seen` is what [`missing`] says now.
-pub(super) fn decide(watched: &Watched, seen: Option<Reason>, now: Instant) -> Decision {
-    let lost = seen.filter(|_| watched.lost.is_none());
-    let back = match seen {
-        Some(Reason::Deleted) => true,
-        Some(_) => false, // there is nothing to put it on
+/// Decides how to handle a watched address. `observed` is the current result of [`loss_reason`].
+pub(super) fn decide(watched: &WatchState, observed: Option<LossReason>, now: Instant) -> Decision {
+    let lost = observed.filter(|_| watched.lost.is_none());
+    let should_restore = match observed {
+        Some(LossReason::Deleted) => true,
+        Some(_) => false, // the interface is not usable
         None => watched.lost.is_some(),
     };
-    if watched.on_loss == OnLoss::Fail || !back {
+    if watched.on_loss == LossPolicy::Fail || !should_restore {
         return Decision {
             lost,
             ..Decision::default()
         };
     }
     match watched
-        .tried
-        .map(|tried| tried + RESTORE_PAUSE)
+        .last_attempt
+        .map(|last_attempt| last_attempt + RESTORE_INTERVAL)
         .filter(|next| *next > now)
     {
         Some(next) => Decision {
             lost,
             restore: false,
-            again: Some(next),
+            recheck_at: Some(next),
         },
         None => Decision {
             lost,
             restore: true,
-            again: None,
+            recheck_at: None,
         },
     }
 }
@@ -679,40 +708,40 @@ pub(super) fn decide(watched: &Watched, seen: Option<Reason>, now: Instant) -> D
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interface::{Assigned, Interface};
+    use crate::interface::{AssignedAddress, Interface};
 
-    fn watched(on_loss: OnLoss, lost: Option<Reason>) -> Watched {
-        Watched {
+    fn watched(on_loss: LossPolicy, lost: Option<LossReason>) -> WatchState {
+        WatchState {
             on_loss,
             lost,
-            tried: None,
+            last_attempt: None,
         }
     }
 
     const NOTHING: Decision = Decision {
         lost: None,
         restore: false,
-        again: None,
+        recheck_at: None,
     };
 
     #[test]
-    fn the_table() {
+    fn decision_table_covers_both_loss_policies() {
         let now = Instant::now();
-        let (deleted, down) = (Some(Reason::Deleted), Some(Reason::InterfaceDown));
-        for (on_loss, lost, seen, decision) in [
-            (OnLoss::Restore, None, None, NOTHING),
+        let (deleted, down) = (Some(LossReason::Deleted), Some(LossReason::InterfaceDown));
+        for (on_loss, lost, observed, decision) in [
+            (LossPolicy::Restore, None, None, NOTHING),
             (
-                OnLoss::Restore,
+                LossPolicy::Restore,
                 None,
                 deleted,
                 Decision {
                     lost: deleted,
                     restore: true,
-                    again: None,
+                    recheck_at: None,
                 },
             ),
             (
-                OnLoss::Restore,
+                LossPolicy::Restore,
                 None,
                 down,
                 Decision {
@@ -720,10 +749,15 @@ mod tests {
                     ..NOTHING
                 },
             ),
-            (OnLoss::Restore, down, down, NOTHING),
-            (OnLoss::Restore, down, Some(Reason::InterfaceGone), NOTHING),
+            (LossPolicy::Restore, down, down, NOTHING),
             (
-                OnLoss::Restore,
+                LossPolicy::Restore,
+                down,
+                Some(LossReason::InterfaceGone),
+                NOTHING,
+            ),
+            (
+                LossPolicy::Restore,
                 down,
                 deleted,
                 Decision {
@@ -732,7 +766,7 @@ mod tests {
                 },
             ),
             (
-                OnLoss::Restore,
+                LossPolicy::Restore,
                 down,
                 None,
                 Decision {
@@ -740,9 +774,9 @@ mod tests {
                     ..NOTHING
                 },
             ),
-            (OnLoss::Fail, None, None, NOTHING),
+            (LossPolicy::Fail, None, None, NOTHING),
             (
-                OnLoss::Fail,
+                LossPolicy::Fail,
                 None,
                 deleted,
                 Decision {
@@ -750,37 +784,41 @@ mod tests {
                     ..NOTHING
                 },
             ),
-            (OnLoss::Fail, deleted, deleted, NOTHING),
-            (OnLoss::Fail, down, None, NOTHING),
+            (LossPolicy::Fail, deleted, deleted, NOTHING),
+            (LossPolicy::Fail, down, None, NOTHING),
         ] {
             assert_eq!(
-                decide(&watched(on_loss, lost), seen, now),
+                decide(&watched(on_loss, lost), observed, now),
                 decision,
-                "{on_loss:?} {lost:?} {seen:?}"
+                "{on_loss:?} {lost:?} {observed:?}"
             );
         }
     }
 
     #[test]
-    fn who_deletes_it_always_is_not_followed_at_his_pace() {
+    fn repeated_restores_are_rate_limited() {
         let now = Instant::now();
-        let mut one = watched(OnLoss::Restore, None);
-        one.tried = Some(now);
-        let later = decide(&one, Some(Reason::Deleted), now + Duration::from_millis(10));
+        let mut one = watched(LossPolicy::Restore, None);
+        one.last_attempt = Some(now);
+        let later = decide(
+            &one,
+            Some(LossReason::Deleted),
+            now + Duration::from_millis(10),
+        );
         assert_eq!(
             later,
             Decision {
-                lost: Some(Reason::Deleted),
+                lost: Some(LossReason::Deleted),
                 restore: false,
-                again: Some(now + RESTORE_PAUSE)
+                recheck_at: Some(now + RESTORE_INTERVAL)
             }
         );
         one.lost = later.lost;
-        assert!(decide(&one, Some(Reason::Deleted), now + RESTORE_PAUSE).restore);
+        assert!(decide(&one, Some(LossReason::Deleted), now + RESTORE_INTERVAL).restore);
     }
 
     #[test]
-    fn what_is_missing() {
+    fn loss_reason_reflects_the_interface_state() {
         let ip: IpAddr = "10.0.0.100".parse().unwrap();
         let eth0 = Interface {
             name: "eth0".into(),
@@ -790,7 +828,7 @@ mod tests {
             carrier: true,
             loopback: false,
         };
-        let there = Assigned {
+        let assigned = AssignedAddress {
             ip,
             prefix: 24,
             index: 2,
@@ -800,19 +838,25 @@ mod tests {
         };
         let mut node = Snapshot {
             interfaces: vec![eth0],
-            addresses: vec![there],
+            addresses: vec![assigned],
         };
-        assert_eq!(missing(&node, ip, "eth0"), None);
-        assert_eq!(missing(&node, ip, "eth1"), Some(Reason::InterfaceGone));
+        assert_eq!(loss_reason(&node, ip, "eth0"), None);
+        assert_eq!(
+            loss_reason(&node, ip, "eth1"),
+            Some(LossReason::InterfaceGone)
+        );
         node.addresses[0].index = 3;
         assert_eq!(
-            missing(&node, ip, "eth0"),
-            Some(Reason::Deleted),
-            "on another interface it is not where it should be"
+            loss_reason(&node, ip, "eth0"),
+            Some(LossReason::Deleted),
+            "an address on another interface counts as deleted"
         );
         node.interfaces[0].carrier = false;
-        assert_eq!(missing(&node, ip, "eth0"), Some(Reason::NoCarrier));
+        assert_eq!(loss_reason(&node, ip, "eth0"), Some(LossReason::NoCarrier));
         node.interfaces[0].up = false;
-        assert_eq!(missing(&node, ip, "eth0"), Some(Reason::InterfaceDown));
+        assert_eq!(
+            loss_reason(&node, ip, "eth0"),
+            Some(LossReason::InterfaceDown)
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Clients: single questions, and long connections that keep asking.
+//! Test clients: single requests, and long-lived connections that send requests continuously.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -9,13 +9,14 @@ use std::time::Duration;
 use testbed::net::Namespace;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-/// One connection from `from`: gives the client's address and the server's name.
-pub fn ask(from: IpAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)> {
-    ask_from(SocketAddr::new(from, 0), to)
+/// Sends one request over a new connection from `from`. Returns the client's address and the
+/// server's name.
+pub fn request(from: IpAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)> {
+    request_from(SocketAddr::new(from, 0), to)
 }
 
-/// The same from a certain port, which can be used again at once.
-pub fn ask_from(from: SocketAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)> {
+/// Like [`request`], but from a given port, which can be reused immediately afterwards.
+pub fn request_from(from: SocketAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)> {
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(to),
         socket2::Type::STREAM,
@@ -35,8 +36,8 @@ pub fn ask_from(from: SocketAddr, to: SocketAddr) -> std::io::Result<(SocketAddr
     Ok((stream.local_addr()?, name))
 }
 
-/// One datagram of `length` bytes; gives the client's address and the answer.
-pub fn datagram(socket: &UdpSocket, to: SocketAddr, length: usize) -> std::io::Result<String> {
+/// Sends one datagram of `length` bytes and returns the response.
+pub fn send_datagram(socket: &UdpSocket, to: SocketAddr, length: usize) -> std::io::Result<String> {
     socket.set_read_timeout(Some(Duration::from_secs(5)))?;
     socket.send_to(&vec![7; length], to)?;
     let mut bytes = [0; 64];
@@ -44,30 +45,35 @@ pub fn datagram(socket: &UdpSocket, to: SocketAddr, length: usize) -> std::io::R
     Ok(String::from_utf8_lossy(&bytes[..length]).into_owned())
 }
 
-/// What one long connection saw.
+/// The observations of one long-lived connection.
 #[derive(Clone, Debug, Default)]
-pub struct Saw {
+pub struct ConnectionStats {
     pub client: Option<SocketAddr>,
-    /// Every server that answered; one, unless something is very wrong.
+    /// Every server that responded. More than one means that the connection was moved, which is a
+    /// bug.
     pub servers: Vec<String>,
-    pub answers: u64,
+    pub responses: u64,
     pub error: Option<String>,
 }
 
-/// Long connections from one host.
-pub struct Long {
-    saw: Arc<Mutex<Vec<Saw>>>,
+/// A set of long-lived connections from one host.
+pub struct LongConnections {
+    stats: Arc<Mutex<Vec<ConnectionStats>>>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
-impl Long {
-    /// `count` connections to each of `to`, which ask all the time until they are stopped or fail.
-    pub fn start(host: &Namespace, to: &[SocketAddr], count: usize) -> Long {
-        let saw = Arc::new(Mutex::new(vec![Saw::default(); to.len() * count]));
+impl LongConnections {
+    /// Opens `count` connections to each address in `to`. Each sends requests until it is stopped
+    /// or fails.
+    pub fn start(host: &Namespace, to: &[SocketAddr], count: usize) -> LongConnections {
+        let stats = Arc::new(Mutex::new(vec![
+            ConnectionStats::default();
+            to.len() * count
+        ]));
         let stop = Arc::new(AtomicBool::new(false));
         let thread = std::thread::spawn({
-            let (host, to, saw, stop) = (host.clone(), to.to_vec(), saw.clone(), stop.clone());
+            let (host, to, stats, stop) = (host.clone(), to.to_vec(), stats.clone(), stop.clone());
             move || {
                 host.enter().unwrap();
                 let runtime = tokio::runtime::Builder::new_current_thread()
@@ -75,71 +81,92 @@ impl Long {
                     .build()
                     .unwrap();
                 runtime.block_on(async {
-                    let all: Vec<_> = (0..to.len() * count)
-                        .map(|at| tokio::spawn(one(to[at / count], at, saw.clone(), stop.clone())))
+                    let tasks: Vec<_> = (0..to.len() * count)
+                        .map(|index| {
+                            tokio::spawn(run_connection(
+                                to[index / count],
+                                index,
+                                stats.clone(),
+                                stop.clone(),
+                            ))
+                        })
                         .collect();
-                    for task in all {
+                    for task in tasks {
                         task.await.unwrap();
                     }
                 });
             }
         });
-        let long = Long { saw, stop, thread };
-        crate::nodes::wait("every connection was answered", || {
-            long.all().iter().all(|saw| saw.answers > 0)
+        let connections = LongConnections {
+            stats,
+            stop,
+            thread,
+        };
+        crate::nodes::wait_until("every connection has received a response", || {
+            connections
+                .snapshot()
+                .iter()
+                .all(|stats| stats.responses > 0)
         });
-        long
+        connections
     }
 
-    pub fn all(&self) -> Vec<Saw> {
-        self.saw.lock().unwrap().clone()
+    pub fn snapshot(&self) -> Vec<ConnectionStats> {
+        self.stats.lock().unwrap().clone()
     }
 
-    /// Waits until every connection that has not failed was answered again some times.
-    pub fn answered_again(&self) {
-        let before = self.all();
-        let again =
-            |(now, before): (&Saw, &Saw)| now.error.is_some() || now.answers >= before.answers + 3;
-        crate::nodes::wait("answers go on", || {
-            self.all().iter().zip(&before).all(again)
+    /// Waits until every connection that has not failed has received three more responses.
+    pub fn wait_for_responses(&self) {
+        let before = self.snapshot();
+        let has_progressed = |(now, before): (&ConnectionStats, &ConnectionStats)| {
+            now.error.is_some() || now.responses >= before.responses + 3
+        };
+        crate::nodes::wait_until("connections keep receiving responses", || {
+            self.snapshot().iter().zip(&before).all(has_progressed)
         });
     }
 
-    pub fn stop(self) -> Vec<Saw> {
+    pub fn stop(self) -> Vec<ConnectionStats> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap();
-        Arc::try_unwrap(self.saw).unwrap().into_inner().unwrap()
+        Arc::try_unwrap(self.stats).unwrap().into_inner().unwrap()
     }
 }
 
-async fn one(to: SocketAddr, at: usize, saw: Arc<Mutex<Vec<Saw>>>, stop: Arc<AtomicBool>) {
-    if let Err(why) = talk(to, at, &saw, &stop).await {
-        saw.lock().unwrap()[at].error = Some(why.to_string());
-    }
-}
-
-async fn talk(
+async fn run_connection(
     to: SocketAddr,
-    at: usize,
-    saw: &Mutex<Vec<Saw>>,
+    index: usize,
+    stats: Arc<Mutex<Vec<ConnectionStats>>>,
+    stop: Arc<AtomicBool>,
+) {
+    if let Err(err) = request_loop(to, index, &stats, &stop).await {
+        stats.lock().unwrap()[index].error = Some(err.to_string());
+    }
+}
+
+async fn request_loop(
+    to: SocketAddr,
+    index: usize,
+    stats: &Mutex<Vec<ConnectionStats>>,
     stop: &AtomicBool,
 ) -> std::io::Result<()> {
     let stream = tokio::net::TcpStream::connect(to).await?;
-    saw.lock().unwrap()[at].client = Some(stream.local_addr()?);
+    stats.lock().unwrap()[index].client = Some(stream.local_addr()?);
     let (read, mut write) = stream.into_split();
     let mut lines = BufReader::new(read).lines();
     while !stop.load(Ordering::Relaxed) {
         write.write_all(b"?").await?;
-        // A connection to a dead server is told nothing: it is given up, which is no reset.
+        // A connection to a dead server receives nothing. It times out, which is distinct from a
+        // reset.
         let line = match tokio::time::timeout(Duration::from_secs(20), lines.next_line()).await {
             Ok(line) => line?.ok_or(std::io::ErrorKind::UnexpectedEof)?,
-            Err(_) => return Err(std::io::Error::other("silent")),
+            Err(_) => return Err(std::io::Error::other("timed out")),
         };
         {
-            let mut saw = saw.lock().unwrap();
-            saw[at].answers += 1;
-            if !saw[at].servers.contains(&line) {
-                saw[at].servers.push(line);
+            let mut stats = stats.lock().unwrap();
+            stats[index].responses += 1;
+            if !stats[index].servers.contains(&line) {
+                stats[index].servers.push(line);
             }
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

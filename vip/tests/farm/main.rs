@@ -1,19 +1,20 @@
-//! Farms on a switch, with the kernel's own filter: what the clients see when servers die, return, are drained, and
-//! when the farm splits. Everything is in network namespaces of its own. Needs root, `ip` and `nft`.
+//! Farm tests on a simulated switch, using the kernel's packet filter. They check the clients' view
+//! when servers die, return or are drained, and when the farm is partitioned. Everything runs in
+//! private network namespaces. Requires root, `ip` and `nft`.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on ends")]
+#![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 mod clients;
 mod nodes;
 
-use clients::{Long, Saw, ask, ask_from, datagram};
-use nodes::{BY_IP, BY_PORT, DATAGRAMS, Servers, V4, V6, name, wait};
+use clients::{ConnectionStats, LongConnections, request, request_from, send_datagram};
+use nodes::{BY_IP, BY_PORT, DATAGRAMS, Servers, V4, V6, server_name, wait_until};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 /// Runs one farm at a time, because each has enough threads to occupy a small machine.
-fn alone() -> File {
+fn exclusive_test() -> File {
     testbed::require_root();
     testbed::serialize_tests()
 }
@@ -22,8 +23,8 @@ fn vip(ip: &str, port: u16) -> SocketAddr {
     SocketAddr::new(ip.parse().unwrap(), port)
 }
 
-/// `count` addresses for each of the two families on a client's host.
-fn addresses(servers: &Servers, host: usize, count: u16) -> Vec<IpAddr> {
+/// Adds `count` IPv4 and `count` IPv6 addresses to a client host and returns them.
+fn add_client_addresses(servers: &Servers, host: usize, count: u16) -> Vec<IpAddr> {
     let mut all: Vec<IpAddr> = Vec::new();
     let mut lines = String::new();
     for n in 0..count {
@@ -36,17 +37,18 @@ fn addresses(servers: &Servers, host: usize, count: u16) -> Vec<IpAddr> {
     all
 }
 
-/// 2,000 connections and 400 datagrams of two clients' hosts, each at the server that was named beforehand.
+/// Each of 2,000 connections and 200 datagrams from two client hosts reaches the server that the
+/// farm predicts.
 #[test]
-fn every_connection_is_predicted() {
-    let _alone = alone();
+fn connections_reach_the_predicted_server() {
+    let _lock = exclusive_test();
     let servers = Servers::start(3, 2);
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     for host in [4, 5] {
-        let from = addresses(&servers, host, 125);
-        let answers = servers.lan.hosts[host - 1]
+        let from = add_client_addresses(&servers, host, 125);
+        let responses = servers.lan.hosts[host - 1]
             .inside(|| {
-                let mut answers = Vec::new();
+                let mut responses = Vec::new();
                 for (port, ip) in [BY_IP, BY_PORT]
                     .into_iter()
                     .flat_map(|port| from.iter().map(move |ip| (port, *ip)))
@@ -54,23 +56,23 @@ fn every_connection_is_predicted() {
                     for _ in 0..2 {
                         let to = vip(if ip.is_ipv4() { V4 } else { V6 }, port);
                         let (client, server) =
-                            ask(ip, to).unwrap_or_else(|why| panic!("{ip} to {to}: {why}"));
-                        answers.push((client, port, server));
+                            request(ip, to).unwrap_or_else(|error| panic!("{ip} to {to}: {error}"));
+                        responses.push((client, port, server));
                     }
                 }
-                answers
+                responses
             })
             .unwrap();
-        assert_eq!(answers.len(), 1_000);
-        for (client, port, server) in answers {
+        assert_eq!(responses.len(), 1_000);
+        for (client, port, server) in responses {
             assert_eq!(
                 server,
-                servers.whose(2, client, port),
+                servers.assigned_server(2, client, port),
                 "{client} to port {port}"
             );
             *counts.entry(server).or_default() += u32::from(port == BY_PORT);
         }
-        fragments(&servers, host, &from[..50]);
+        assert_datagrams_arrive(&servers, host, &from[..50]);
     }
     assert_eq!(counts.len(), 3);
     assert!(
@@ -79,161 +81,186 @@ fn every_connection_is_predicted() {
     );
 }
 
-/// Datagrams, whole and in many fragments, of one client come to one server, and whole.
-fn fragments(servers: &Servers, host: usize, from: &[IpAddr]) {
+/// Asserts that a client's datagrams, fragmented or not, arrive complete at the predicted server.
+fn assert_datagrams_arrive(servers: &Servers, host: usize, from: &[IpAddr]) {
     for ip in from {
-        let (client, answers) = servers.lan.hosts[host - 1]
+        let (client, responses) = servers.lan.hosts[host - 1]
             .inside(|| {
                 let socket = UdpSocket::bind(SocketAddr::new(*ip, 0)).unwrap();
                 let to = vip(if ip.is_ipv4() { V4 } else { V6 }, DATAGRAMS);
-                let ask = |length| {
-                    datagram(&socket, to, length)
-                        .unwrap_or_else(|why| panic!("{ip}, {length} bytes: {why}"))
+                let send = |length| {
+                    send_datagram(&socket, to, length)
+                        .unwrap_or_else(|error| panic!("{ip}, {length} bytes: {error}"))
                 };
-                (socket.local_addr().unwrap(), [ask(100), ask(8_000)])
+                (socket.local_addr().unwrap(), [send(100), send(8_000)])
             })
             .unwrap();
-        let server = servers.whose(1, client, DATAGRAMS);
-        assert_eq!(answers, [format!("{server} 100"), format!("{server} 8000")]);
-    }
-}
-
-fn everywhere() -> [SocketAddr; 2] {
-    [vip(V4, BY_PORT), vip(V6, BY_PORT)]
-}
-
-/// Every connection that was not at one of `dead` goes on where it was.
-fn survive(saw: &[Saw], dead: &[usize]) {
-    let dead: Vec<String> = dead.iter().map(|number| name(*number)).collect();
-    for saw in saw {
-        assert!(saw.servers.len() == 1, "a connection was moved: {saw:?}");
-        assert!(
-            dead.contains(&saw.servers[0]) || saw.error.is_none(),
-            "a survivor's connection broke: {saw:?}"
+        let server = servers.assigned_server(1, client, DATAGRAMS);
+        assert_eq!(
+            responses,
+            [format!("{server} 100"), format!("{server} 8000")]
         );
     }
 }
 
-/// New connections find a server, and the one that is named.
-fn all_served(servers: &Servers, asked: usize, client: usize) {
-    for number in 0..30 {
-        let to = everywhere()[number % 2];
-        let from = if to.is_ipv4() { "0.0.0.0" } else { "::" };
-        let (client, server) = servers.lan.hosts[client - 1]
-            .inside(|| ask(from.parse().unwrap(), to))
-            .unwrap()
-            .expect("somebody answers");
-        assert_eq!(server, servers.whose(asked, client, BY_PORT));
+fn virtual_endpoints() -> [SocketAddr; 2] {
+    [vip(V4, BY_PORT), vip(V6, BY_PORT)]
+}
+
+/// Asserts that no connection moved, and that only connections to the `dead` servers failed.
+fn assert_survived(stats: &[ConnectionStats], dead: &[usize]) {
+    let dead: Vec<String> = dead.iter().map(|number| server_name(*number)).collect();
+    for stats in stats {
+        assert!(
+            stats.servers.len() == 1,
+            "a connection was moved: {stats:?}"
+        );
+        assert!(
+            dead.contains(&stats.servers[0]) || stats.error.is_none(),
+            "a connection to a surviving server broke: {stats:?}"
+        );
     }
 }
 
-/// Connections from certain ports. A second time, their earlier ones, which other servers had, do not matter.
-fn same_ports(servers: &Servers, client: usize, before: Option<&[String]>) -> Vec<String> {
+/// Asserts that new connections reach the server predicted by server `predictor`.
+fn assert_new_connections_served(servers: &Servers, predictor: usize, client: usize) {
+    for number in 0..30 {
+        let to = virtual_endpoints()[number % 2];
+        let from = if to.is_ipv4() { "0.0.0.0" } else { "::" };
+        let (client, server) = servers.lan.hosts[client - 1]
+            .inside(|| request(from.parse().unwrap(), to))
+            .unwrap()
+            .expect("a server responds");
+        assert_eq!(server, servers.assigned_server(predictor, client, BY_PORT));
+    }
+}
+
+/// Connects from a fixed range of source ports and returns the servers that responded. On a second
+/// call, earlier connections from the same ports to other servers must have no effect.
+fn connect_from_fixed_ports(
+    servers: &Servers,
+    client: usize,
+    before: Option<&[String]>,
+) -> Vec<String> {
     let ports = 20_000..20_040;
-    let answers: Vec<_> = servers.lan.hosts[client - 1]
+    let responses: Vec<_> = servers.lan.hosts[client - 1]
         .inside(|| {
             let from = |port| SocketAddr::new(format!("10.9.0.{client}").parse().unwrap(), port);
             ports
                 .map(|port| {
-                    ask_from(from(port), vip(V4, BY_PORT))
-                        .unwrap_or_else(|why| panic!("from {port}: {why}"))
+                    request_from(from(port), vip(V4, BY_PORT))
+                        .unwrap_or_else(|error| panic!("from {port}: {error}"))
                 })
                 .collect()
         })
         .unwrap();
-    for (client, server) in &answers {
-        assert_eq!(*server, servers.whose(2, *client, BY_PORT), "{client}");
+    for (client, server) in &responses {
+        assert_eq!(
+            *server,
+            servers.assigned_server(2, *client, BY_PORT),
+            "{client}"
+        );
     }
-    let names: Vec<String> = answers.into_iter().map(|(_, server)| server).collect();
+    let names: Vec<String> = responses.into_iter().map(|(_, server)| server).collect();
     assert!(
         before.is_none_or(|before| before != names),
-        "some are elsewhere than before"
+        "some ports must map to a different server than before"
     );
     names
 }
 
-/// Death, return, drain and the death of the server that answers ARP, one after the other, with connections of
-/// every age: none breaks unless its own server died.
+/// A server dies and returns, another is drained, and then the ARP responder dies. Connections
+/// opened at any stage survive unless their own server died.
 #[test]
-fn connections_outlive_everything_but_their_server() {
-    let _alone = alone();
+fn connections_survive_unless_their_server_dies() {
+    let _lock = exclusive_test();
     let mut servers = Servers::start(4, 2);
     let client = servers.lan.hosts[4].clone();
-    assert_eq!(servers.arp(3), name(1));
-    let first = Long::start(&client, &everywhere(), 20);
+    assert_eq!(servers.arp_responder(3), server_name(1));
+    let first = LongConnections::start(&client, &virtual_endpoints(), 20);
 
     servers.power_off(3);
-    servers.wait_whole(&[1, 2, 4]);
-    all_served(&servers, 2, 6);
-    first.answered_again();
-    let second = Long::start(&client, &everywhere(), 20);
+    servers.wait_converged(&[1, 2, 4]);
+    assert_new_connections_served(&servers, 2, 6);
+    first.wait_for_responses();
+    let second = LongConnections::start(&client, &virtual_endpoints(), 20);
 
     servers.power_on(3);
-    servers.wait_whole(&[1, 2, 3, 4]);
-    all_served(&servers, 3, 6);
-    second.answered_again();
-    survive(&first.all(), &[3]);
-    survive(&second.all(), &[]);
+    servers.wait_converged(&[1, 2, 3, 4]);
+    assert_new_connections_served(&servers, 3, 6);
+    second.wait_for_responses();
+    assert_survived(&first.snapshot(), &[3]);
+    assert_survived(&second.snapshot(), &[]);
 
-    let again = same_ports(&servers, 6, None);
+    let first_assignment = connect_from_fixed_ports(&servers, 6, None);
     servers
-        .ask(1, |farm, now| farm.drain("n4", true, now))
+        .with_farm(1, |farm, now| farm.drain("n4", true, now))
         .unwrap();
-    servers.wait_whole(&[1, 2, 3]);
-    same_ports(&servers, 6, Some(&again));
-    second.answered_again();
-    survive(&second.all(), &[]);
-    all_served(&servers, 4, 6);
+    servers.wait_converged(&[1, 2, 3]);
+    connect_from_fixed_ports(&servers, 6, Some(&first_assignment));
+    second.wait_for_responses();
+    assert_survived(&second.snapshot(), &[]);
+    assert_new_connections_served(&servers, 4, 6);
     assert!(
-        second.all().iter().any(|saw| saw.servers == [name(4)]),
-        "the drained server has some"
+        second
+            .snapshot()
+            .iter()
+            .any(|stats| stats.servers == [server_name(4)]),
+        "the drained server must still have connections"
     );
 
-    // The new one that answers ARP has directed none of these: those of the drained server, those that the
-    // others have from before the third one came back.
+    // The new ARP responder has never forwarded any of these connections. They include those of the
+    // drained server, and those that other servers accepted before server 3 returned.
     servers.power_off(1);
-    servers.wait_whole(&[2, 3]);
-    assert_ne!(servers.arp(2), name(1));
-    second.answered_again();
-    all_served(&servers, 2, 6);
+    servers.wait_converged(&[2, 3]);
+    assert_ne!(servers.arp_responder(2), server_name(1));
+    second.wait_for_responses();
+    assert_new_connections_served(&servers, 2, 6);
 
-    survive(&first.stop(), &[3, 1]);
-    survive(&second.stop(), &[1]);
+    assert_survived(&first.stop(), &[3, 1]);
+    assert_survived(&second.stop(), &[1]);
 }
 
-/// The halves of a split farm each serve whoever reaches them; healed they are one, and nothing breaks by that.
+/// Each side of a partitioned farm serves the clients that can reach it. When the partition heals,
+/// the sides merge without breaking connections.
 #[test]
-fn a_split_farm_heals() {
-    let _alone = alone();
+fn partitioned_farm_heals_without_breaking_connections() {
+    let _lock = exclusive_test();
     let servers = Servers::start(3, 2);
-    let [here, there] = [4, 5].map(|client| servers.lan.hosts[client - 1].clone());
-    servers.split(&[1, 4], true);
-    servers.wait_whole(&[1]);
-    servers.wait_whole(&[2, 3]);
-    assert_eq!((servers.arp(1), servers.arp(3)), (name(1), name(2)));
+    let [client_a, has_addresses] = [4, 5].map(|client| servers.lan.hosts[client - 1].clone());
+    servers.set_partitioned(&[1, 4], true);
+    servers.wait_converged(&[1]);
+    servers.wait_converged(&[2, 3]);
+    assert_eq!(
+        (servers.arp_responder(1), servers.arp_responder(3)),
+        (server_name(1), server_name(2))
+    );
     let during = [
-        Long::start(&here, &everywhere(), 20),
-        Long::start(&there, &everywhere(), 20),
+        LongConnections::start(&client_a, &virtual_endpoints(), 20),
+        LongConnections::start(&has_addresses, &virtual_endpoints(), 20),
     ];
-    // Each half has announced the address for the last time but for every minute: an announcement that reaches the
-    // other half's clients before the servers have heard each other takes these clients to a server that cannot know.
+    // Wait until both sides have finished their initial announcements and repeat them only once a
+    // minute. An announcement that reaches the other side's clients before the servers have
+    // exchanged heartbeats would send those clients to a server that does not know their
+    // connections.
     std::thread::sleep(vip::farm::limits::ANNOUNCE_AT[4] + std::time::Duration::from_millis(500));
-    servers.split(&[1, 4], false);
-    servers.wait_whole(&[1, 2, 3]);
-    assert_eq!(servers.arp(1), servers.arp(3));
-    for long in during {
-        long.answered_again();
-        survive(&long.stop(), &[]);
+    servers.set_partitioned(&[1, 4], false);
+    servers.wait_converged(&[1, 2, 3]);
+    assert_eq!(servers.arp_responder(1), servers.arp_responder(3));
+    for connections in during {
+        connections.wait_for_responses();
+        assert_survived(&connections.stop(), &[]);
     }
-    all_served(&servers, 3, 5);
-    all_served(&servers, 2, 4);
+    assert_new_connections_served(&servers, 3, 5);
+    assert_new_connections_served(&servers, 2, 4);
 }
 
-/// A daemon that stops leaves nothing; what a killed one leaves is gone when the next one runs. Nobody else's
-/// rules are touched. Clients of a killed daemon's host are served meanwhile.
+/// A daemon that stops cleanly removes its rules and addresses, and the next daemon removes those
+/// of a killed one. Rules of other programs are not touched. Clients are still served while a
+/// daemon is dead.
 #[test]
-fn nothing_is_left_behind() {
-    let _alone = alone();
+fn stopped_or_killed_daemon_leaves_no_rules() {
+    let _lock = exclusive_test();
     let mut servers = Servers::start(2, 1);
     let host = servers.lan.hosts[0].clone();
     host.run(
@@ -243,16 +270,16 @@ fn nothing_is_left_behind() {
     .unwrap();
     let foreign = host.run("nft list table inet firewall", "").unwrap();
 
-    assert_eq!(servers.arp(2), name(1));
+    assert_eq!(servers.arp_responder(2), server_name(1));
     servers.kill_daemon(1);
-    servers.wait_whole(&[2]);
+    servers.wait_converged(&[2]);
     assert!(
         host.run("nft list tables", "")
             .unwrap()
             .contains("understudy_farm_web_2dshop")
     );
     assert!(host.run("ip -o address", "").unwrap().contains(V4));
-    all_served(&servers, 2, 3);
+    assert_new_connections_served(&servers, 2, 3);
     let removed = host
         .inside(|| vip::farm::filter::remove_stale("nft", &["web-shop"]))
         .unwrap()
@@ -260,8 +287,8 @@ fn nothing_is_left_behind() {
     assert_eq!(removed, [""; 0]);
 
     servers.boot(1);
-    servers.wait_whole(&[1, 2]);
-    all_served(&servers, 1, 3);
+    servers.wait_converged(&[1, 2]);
+    assert_new_connections_served(&servers, 1, 3);
     let removed = host
         .inside(|| vip::farm::filter::remove_stale("nft", &["another"]))
         .unwrap()
@@ -269,7 +296,7 @@ fn nothing_is_left_behind() {
     assert_eq!(removed, ["understudy_farm_web_2dshop"]);
 
     servers.stop_daemon(1);
-    wait("the other one goes on", || {
+    wait_until("the other server is serving alone", || {
         servers
             .status(2)
             .servers
@@ -293,71 +320,76 @@ fn nothing_is_left_behind() {
     );
 }
 
-/// What a restart of the firewall's service does, and a reload of the network's: the filter was gone for good.
+/// Regression test: restarting the firewall service or reloading the network configuration removed
+/// the filter permanently.
 #[test]
-fn rules_and_addresses_that_somebody_removes_come_back() {
-    let _alone = alone();
+fn externally_removed_rules_and_addresses_are_restored() {
+    let _lock = exclusive_test();
     let servers = Servers::start(3, 1);
-    let long = Long::start(&servers.lan.hosts[3], &everywhere(), 20);
-    long.answered_again();
-    // The kernel lists chains in the order in which they were made.
+    let connections = LongConnections::start(&servers.lan.hosts[3], &virtual_endpoints(), 20);
+    connections.wait_for_responses();
+    // Compare as sets, because the kernel lists chains in creation order.
     let chains = |number: usize| {
-        let shown = servers.lan.hosts[number - 1]
+        let output = servers.lan.hosts[number - 1]
             .run("nft list chains", "")
             .unwrap();
-        shown
+        output
             .lines()
             .map(str::to_owned)
             .collect::<std::collections::BTreeSet<_>>()
     };
-    let there = |number: usize| {
-        let shown = servers.lan.hosts[number - 1]
+    let has_addresses = |number: usize| {
+        let output = servers.lan.hosts[number - 1]
             .run("ip -o address", "")
             .unwrap();
-        shown.contains(V4) && shown.contains(V6)
+        output.contains(V4) && output.contains(V6)
     };
-    let told = |number: usize| {
-        wait("it is told", || {
+    let wait_for_notice = |number: usize| {
+        wait_until("the restoration is reported", || {
             servers
-                .ask(number, |farm, _| farm.notices())
+                .with_farm(number, |farm, _| farm.take_notices())
                 .iter()
-                .any(|words| words.contains("put back"))
+                .any(|notice| notice.contains("they were restored"))
         });
         assert_eq!(servers.status(number).trouble, None);
     };
-    // The one that answers ARP, and another one.
+    // Test both the ARP responder and another server.
     for number in [1, 2] {
         let before = chains(number);
         servers.lan.hosts[number - 1]
             .run("nft flush ruleset", "")
             .unwrap();
         let flushed = std::time::Instant::now();
-        wait("the rules are back", || chains(number) == before);
-        eprintln!("the rules are back after {:.1?}", flushed.elapsed());
-        told(number);
+        wait_until("the rules are restored", || chains(number) == before);
+        eprintln!("the rules were restored after {:.1?}", flushed.elapsed());
+        wait_for_notice(number);
         for ip in [format!("{V4}/32"), format!("{V6}/128")] {
             servers.lan.hosts[number - 1]
                 .ip(&format!("address del {ip} dev eth0\n"))
                 .unwrap();
-            wait("the address is back", || there(number));
-            told(number);
+            wait_until("the address is restored", || has_addresses(number));
+            wait_for_notice(number);
         }
-        all_served(&servers, 3, 4);
+        assert_new_connections_served(&servers, 3, 4);
     }
-    // Our own changes are no news.
-    assert!(servers.ask(3, |farm, _| farm.notices()).is_empty());
-    let saw = long.stop();
-    let broken = saw.iter().filter(|saw| saw.error.is_some()).count();
-    eprintln!("{broken} of {} connections broke", saw.len());
+    // The farm's own changes must not produce a notice.
     assert!(
-        saw.iter().all(|saw| saw.servers.len() == 1),
-        "none was moved: {saw:?}"
+        servers
+            .with_farm(3, |farm, _| farm.take_notices())
+            .is_empty()
+    );
+    let stats = connections.stop();
+    let broken = stats.iter().filter(|stats| stats.error.is_some()).count();
+    eprintln!("{broken} of {} connections broke", stats.len());
+    assert!(
+        stats.iter().all(|stats| stats.servers.len() == 1),
+        "no connection may be moved: {stats:?}"
     );
 }
 
 #[test]
-fn a_missing_nft_or_interface_is_said_before_anything_is_changed() {
-    let _alone = alone();
+fn missing_nft_or_interface_fails_without_changes() {
+    let _lock = exclusive_test();
     let lan = testbed::net::Lan::new(1).unwrap();
     let host = &lan.hosts[0];
     let before = host.run("ip -o address", "").unwrap();
@@ -367,20 +399,23 @@ fn a_missing_nft_or_interface_is_said_before_anything_is_changed() {
         host.inside(|| {
             vip::farm::Farm::new(settings, "n1", std::time::Duration::ZERO)
                 .err()
-                .map(|why| why.to_string())
+                .map(|error| error.to_string())
         })
         .unwrap()
         .unwrap()
     };
-    let why = start(&|settings| settings.nft = "/nowhere/nft".into());
+    let error = start(&|settings| settings.nft = "/nowhere/nft".into());
     assert!(
-        why.contains("/nowhere/nft") && why.contains("apt install nftables"),
-        "{why}"
+        error.contains("/nowhere/nft") && error.contains("apt install nftables"),
+        "{error}"
     );
-    let why = start(&|settings| settings.addresses[0].ip = "10.77.0.1".parse().unwrap());
-    assert!(why.contains("10.77.0.1") && why.contains("subnet"), "{why}");
-    let why = start(&|settings| settings.addresses[0].interface = Some("eth9".into()));
-    assert!(why.contains("no interface eth9"), "{why}");
+    let error = start(&|settings| settings.addresses[0].ip = "10.77.0.1".parse().unwrap());
+    assert!(
+        error.contains("10.77.0.1") && error.contains("subnet"),
+        "{error}"
+    );
+    let error = start(&|settings| settings.addresses[0].interface = Some("eth9".into()));
+    assert!(error.contains("interface eth9 does not exist"), "{error}");
     assert_eq!(host.run("ip -o address", "").unwrap(), before);
     assert_eq!(host.run("nft list tables", "").unwrap(), "");
 }

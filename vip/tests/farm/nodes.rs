@@ -1,5 +1,6 @@
-//! Servers of a farm: on each host the object that a daemon drives, and an application that says its server's name.
-//! Beats travel through memory; cables and daemons are cut apart from each other.
+//! The servers of a test farm. Each host runs the `Farm` object that a daemon would drive, and an
+//! application that responds with the server's name. Heartbeats are passed through in-memory
+//! channels, so they are cut separately from the network links.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -19,11 +20,11 @@ pub const V6: &str = "fd09::64";
 type Command = Box<dyn FnOnce(&mut Farm, Duration) + Send>;
 
 enum Event {
-    Beat(String, Vec<u8>),
-    Do(Command),
-    /// Ends as a daemon does that is told to.
+    Heartbeat(String, Vec<u8>),
+    Run(Command),
+    /// Shuts down cleanly.
     Stop,
-    /// Ends as one does that is killed: nothing is cleaned.
+    /// Exits like a killed daemon, without cleaning up.
     Kill,
 }
 
@@ -38,7 +39,7 @@ struct App {
 }
 
 type Peers = Arc<Mutex<Vec<Option<Sender<Event>>>>>;
-type Cuts = Arc<Mutex<Vec<(usize, usize)>>>;
+type BlockedLinks = Arc<Mutex<Vec<(usize, usize)>>>;
 
 pub struct Servers {
     pub lan: Lan,
@@ -46,16 +47,16 @@ pub struct Servers {
     nodes: Vec<Option<Node>>,
     apps: Vec<Option<App>>,
     peers: Peers,
-    cuts: Cuts,
+    blocked_links: BlockedLinks,
     start: Instant,
 }
 
-pub fn name(number: usize) -> String {
+pub fn server_name(number: usize) -> String {
     format!("n{number}")
 }
 
 pub fn settings(servers: usize) -> Settings {
-    let names: Vec<String> = (1..=servers).map(name).collect();
+    let names: Vec<String> = (1..=servers).map(server_name).collect();
     let mut farm = Settings::new(
         "web-shop",
         &names.iter().map(String::as_str).collect::<Vec<_>>(),
@@ -80,13 +81,15 @@ pub fn settings(servers: usize) -> Settings {
             affinity,
         });
     }
-    // Beats come late on a machine with much else to do; what is tested here is not how soon a loss is seen.
+    // Heartbeats can be late on a busy machine, and these tests do not measure failure detection
+    // time.
     farm.lost_after = Duration::from_secs(4);
     farm
 }
 
 impl Servers {
-    /// `servers` with farm and application, all in the farm, and `clients` more hosts. The first answers ARP.
+    /// Starts `servers` hosts that run the farm and the application, and adds `clients` further
+    /// hosts. Server 1 is the ARP responder.
     pub fn start(servers: usize, clients: usize) -> Servers {
         let mut all = Servers {
             lan: Lan::new(servers + clients).unwrap(),
@@ -94,42 +97,45 @@ impl Servers {
             nodes: (0..servers).map(|_| None).collect(),
             apps: (0..servers).map(|_| None).collect(),
             peers: Arc::new(Mutex::new(vec![None; servers])),
-            cuts: Arc::default(),
+            blocked_links: Arc::default(),
             start: Instant::now(),
         };
-        // Who is there first answers ARP, and goes on doing so.
+        // The first server to start becomes the ARP responder and keeps that role.
         all.boot(1);
-        all.wait_whole(&[1]);
+        all.wait_converged(&[1]);
         for number in 2..=servers {
             all.boot(number);
         }
-        all.wait_whole(&(1..=servers).collect::<Vec<_>>());
+        all.wait_converged(&(1..=servers).collect::<Vec<_>>());
         all
     }
 
-    /// Starts farm and application on server `number`.
+    /// Starts the farm and the application on server `number`.
     pub fn boot(&mut self, number: usize) {
-        let at = number - 1;
+        let index = number - 1;
         let (events, inbox) = channel();
-        self.peers.lock().unwrap()[at] = Some(events.clone());
-        let (host, mut settings) = (self.lan.hosts[at].clone(), self.settings.clone());
-        let (peers, cuts, start) = (self.peers.clone(), self.cuts.clone(), self.start);
+        self.peers.lock().unwrap()[index] = Some(events.clone());
+        let (host, mut settings) = (self.lan.hosts[index].clone(), self.settings.clone());
+        let (peers, blocked_links, start) =
+            (self.peers.clone(), self.blocked_links.clone(), self.start);
         let daemon = std::thread::spawn(move || {
             host.enter().unwrap();
-            // The threads of a farm that is killed here live on, and put its old rules back over its successor's: its nft goes with it.
+            // The threads of a farm that is "killed" in this process keep running, and would
+            // restore its old rules over its successor's. Give each farm its own symlink to `nft`,
+            // which disappears when the farm is killed.
             let tools = tempfile::tempdir().unwrap();
             let nft = std::env::split_paths(&std::env::var_os("PATH").unwrap())
-                .map(|place| place.join("nft"))
+                .map(|directory| directory.join("nft"))
                 .find(|nft| nft.exists());
             settings.nft = tools.path().join("nft").display().to_string();
             std::os::unix::fs::symlink(nft.expect("nft is installed"), &settings.nft).unwrap();
-            let mut farm =
-                Farm::new(settings, &name(number), start.elapsed()).expect("the farm starts");
-            farm.set_up(true, start.elapsed());
-            daemon(farm, number, &inbox, &peers, &cuts, start);
+            let mut farm = Farm::new(settings, &server_name(number), start.elapsed())
+                .expect("the farm starts");
+            farm.set_application_ready(true, start.elapsed());
+            run_daemon(farm, number, &inbox, &peers, &blocked_links, start);
         });
-        self.nodes[at] = Some(Node { events, daemon });
-        if self.apps[at].is_none() {
+        self.nodes[index] = Some(Node { events, daemon });
+        if self.apps[index].is_none() {
             self.start_app(number);
         }
     }
@@ -137,16 +143,16 @@ impl Servers {
     fn start_app(&mut self, number: usize) {
         let host = self.lan.hosts[number - 1].clone();
         let (stop, stopped) = tokio::sync::oneshot::channel();
-        let (ready, wait) = channel();
+        let (ready, receiver) = channel();
         let thread = std::thread::spawn(move || {
             host.enter().unwrap();
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .unwrap();
-            runtime.block_on(app(name(number), stopped, ready));
+            runtime.block_on(run_app(server_name(number), stopped, ready));
         });
-        wait.recv().unwrap();
+        receiver.recv().unwrap();
         self.apps[number - 1] = Some(App { stop, thread });
     }
 
@@ -157,47 +163,48 @@ impl Servers {
         }
     }
 
-    /// The machine loses power: its cable first, so that nothing it does later is heard.
+    /// Simulates a power failure. The link goes down first, so that nothing the host does
+    /// afterwards is visible.
     pub fn power_off(&mut self, number: usize) {
-        self.lan.cable(number, false).unwrap();
+        self.lan.set_plugged(number, false).unwrap();
         self.kill_daemon(number);
         self.stop_app(number);
     }
 
-    /// It comes back with empty memory. Whatever addresses and rules its daemon had are still there, which is
-    /// worse than after a real reboot.
+    /// Restarts a server with no state in memory. The addresses and rules of its previous daemon
+    /// are still present, which is a harder case than a real reboot.
     pub fn power_on(&mut self, number: usize) {
-        self.lan.cable(number, true).unwrap();
+        self.lan.set_plugged(number, true).unwrap();
         self.boot(number);
     }
 
     pub fn kill_daemon(&mut self, number: usize) {
-        self.end(number, Event::Kill);
+        self.terminate_daemon(number, Event::Kill);
     }
 
     pub fn stop_daemon(&mut self, number: usize) {
-        self.end(number, Event::Stop);
+        self.terminate_daemon(number, Event::Stop);
     }
 
-    fn end(&mut self, number: usize, how: Event) {
+    fn terminate_daemon(&mut self, number: usize, event: Event) {
         self.peers.lock().unwrap()[number - 1] = None;
         if let Some(node) = self.nodes[number - 1].take() {
-            node.events.send(how).unwrap();
+            node.events.send(event).unwrap();
             node.daemon.join().unwrap();
         }
     }
 
-    /// `half`, servers and clients, is on a switch of its own: nothing passes to the others, beats included. Or it
-    /// is back.
-    pub fn split(&self, half: &[usize], split: bool) {
+    /// Moves the hosts in `half` (servers and clients) to a separate switch and blocks heartbeats
+    /// between the two sides. With `split` false, heals the partition.
+    pub fn set_partitioned(&self, half: &[usize], split: bool) {
         for number in half {
-            self.lan.part(*number, split).unwrap();
+            self.lan.set_partitioned(*number, split).unwrap();
         }
-        let mut cuts = self.cuts.lock().unwrap();
-        cuts.clear();
+        let mut blocked_links = self.blocked_links.lock().unwrap();
+        blocked_links.clear();
         let all = 1..=self.nodes.len();
         if split {
-            cuts.extend(
+            blocked_links.extend(
                 all.clone()
                     .flat_map(|a| all.clone().map(move |b| (a, b)))
                     .filter(|(a, b)| half.contains(a) != half.contains(b)),
@@ -205,37 +212,41 @@ impl Servers {
         }
     }
 
-    /// Asks the farm of server `number`.
-    pub fn ask<T: Send + 'static>(
+    /// Runs `operation` on the farm of server `number` and returns its result.
+    pub fn with_farm<T: Send + 'static>(
         &self,
         number: usize,
-        question: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static,
+        operation: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static,
     ) -> T {
-        let (answer, wait) = channel();
-        let node = self.nodes[number - 1].as_ref().expect("its daemon runs");
-        let question = Box::new(move |farm: &mut Farm, now| drop(answer.send(question(farm, now))));
-        node.events.send(Event::Do(question)).unwrap();
-        wait.recv().expect("its daemon lives")
+        let (result_sender, receiver) = channel();
+        let node = self.nodes[number - 1]
+            .as_ref()
+            .expect("the daemon is running");
+        let operation =
+            Box::new(move |farm: &mut Farm, now| drop(result_sender.send(operation(farm, now))));
+        node.events.send(Event::Run(operation)).unwrap();
+        receiver.recv().expect("the daemon responds")
     }
 
     pub fn status(&self, number: usize) -> FarmStatus {
-        self.ask(number, |farm, now| farm.status(now))
+        self.with_farm(number, |farm, now| farm.status(now))
     }
 
-    /// Who gets a client's connection to `port`, in the words of server `number`.
-    pub fn whose(&self, number: usize, client: SocketAddr, port: u16) -> String {
-        let answers = self.ask(number, move |farm, _| {
-            farm.whose(client.ip(), Some(client.port()))
+    /// Returns the server that receives a client's connection to `port`, according to server
+    /// `number`.
+    pub fn assigned_server(&self, number: usize, client: SocketAddr, port: u16) -> String {
+        let assignments = self.with_farm(number, move |farm, _| {
+            farm.assignments_for(client.ip(), Some(client.port()))
         });
-        answers
+        assignments
             .into_iter()
-            .find(|answer| answer.port == port)
-            .and_then(|answer| answer.server)
+            .find(|assignment| assignment.port == port)
+            .and_then(|assignment| assignment.server)
             .unwrap_or_default()
     }
 
-    /// Who answers ARP, in the words of server `number`.
-    pub fn arp(&self, number: usize) -> String {
+    /// Returns the ARP responder, according to server `number`.
+    pub fn arp_responder(&self, number: usize) -> String {
         let status = self.status(number);
         status
             .servers
@@ -245,10 +256,11 @@ impl Servers {
             .unwrap_or_default()
     }
 
-    /// Waits until these are one farm that serves everything, and their filters say so.
-    pub fn wait_whole(&self, numbers: &[usize]) {
-        let names: Vec<String> = numbers.iter().map(|number| name(*number)).collect();
-        wait("the farm is whole", || {
+    /// Waits until exactly these servers form one farm that covers all clients, and their filters
+    /// reflect that.
+    pub fn wait_converged(&self, numbers: &[usize]) {
+        let names: Vec<String> = numbers.iter().map(|number| server_name(*number)).collect();
+        wait_until("the farm has converged", || {
             let all: Vec<FarmStatus> = numbers.iter().map(|number| self.status(*number)).collect();
             all.iter().all(|status| {
                 let serving: Vec<_> = status
@@ -260,13 +272,15 @@ impl Servers {
                 status.epoch == all[0].epoch
                     && serving.iter().map(|server| &server.name).eq(names.iter())
                     && share > 0.999
-            }) && numbers.iter().all(|number| self.accepts(*number))
+            }) && numbers
+                .iter()
+                .all(|number| self.accepts_full_share(*number))
         });
     }
 
-    /// Has it nothing to wait for before it takes its share?
-    fn accepts(&self, number: usize) -> bool {
-        self.ask(number, |farm, _| farm.takes_its_share())
+    /// Returns true if the server already accepts its full share.
+    fn accepts_full_share(&self, number: usize) -> bool {
+        self.with_farm(number, |farm, _| farm.accepts_full_share())
     }
 }
 
@@ -282,56 +296,61 @@ impl Drop for Servers {
     }
 }
 
-/// Waits for an event, never for a time; far more than it can take, then it is a failure.
-pub fn wait(what: &str, mut done: impl FnMut() -> bool) {
+/// Polls until `done` returns true. Panics after a timeout that is far longer than any expected
+/// wait.
+pub fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !done() {
-        assert!(Instant::now() < deadline, "in vain: {what}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-fn daemon(
+fn run_daemon(
     mut farm: Farm,
     number: usize,
     inbox: &Receiver<Event>,
     peers: &Peers,
-    cuts: &Cuts,
+    blocked_links: &BlockedLinks,
     start: Instant,
 ) {
     loop {
         match inbox.recv_timeout(Duration::from_millis(20)) {
-            Ok(Event::Beat(from, bytes)) => farm
-                .on_beat(&from, &bytes, start.elapsed())
-                .expect("a good beat"),
-            Ok(Event::Do(command)) => command(&mut farm, start.elapsed()),
+            Ok(Event::Heartbeat(from, bytes)) => farm
+                .on_heartbeat(&from, &bytes, start.elapsed())
+                .expect("valid heartbeat"),
+            Ok(Event::Run(command)) => command(&mut farm, start.elapsed()),
             Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => {
-                send(&farm.leave(start.elapsed()), number, peers, cuts);
+                broadcast_heartbeat(&farm.leave(start.elapsed()), number, peers, blocked_links);
                 return farm.stop().expect("the farm stops");
             }
             Ok(Event::Kill) => return std::mem::forget(farm),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        for beat in farm.tick(start.elapsed()) {
-            send(&beat, number, peers, cuts);
+        for heartbeat in farm.tick(start.elapsed()) {
+            broadcast_heartbeat(&heartbeat, number, peers, blocked_links);
         }
     }
 }
 
-fn send(beat: &[u8], from: usize, peers: &Peers, cuts: &Cuts) {
-    let cuts = cuts.lock().unwrap().clone();
-    for (at, peer) in peers.lock().unwrap().iter().enumerate() {
-        if at + 1 != from
-            && !cuts.contains(&(from, at + 1))
+fn broadcast_heartbeat(heartbeat: &[u8], from: usize, peers: &Peers, blocked_links: &BlockedLinks) {
+    let blocked_links = blocked_links.lock().unwrap().clone();
+    for (index, peer) in peers.lock().unwrap().iter().enumerate() {
+        if index + 1 != from
+            && !blocked_links.contains(&(from, index + 1))
             && let Some(peer) = peer
         {
-            let _ = peer.send(Event::Beat(name(from), beat.to_vec()));
+            let _ = peer.send(Event::Heartbeat(server_name(from), heartbeat.to_vec()));
         }
     }
 }
 
-/// Answers every byte with the server's name and a line's end, every datagram with name and length.
-async fn app(name: String, stopped: tokio::sync::oneshot::Receiver<()>, ready: Sender<()>) {
+/// The test application. Responds to every TCP byte with the server's name and a newline, and to
+/// every datagram with the name and the datagram's length.
+async fn run_app(name: String, stopped: tokio::sync::oneshot::Receiver<()>, ready: Sender<()>) {
     let any = |port: u16| SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port);
     let local = tokio::task::LocalSet::new();
     local.spawn_local({
@@ -340,7 +359,7 @@ async fn app(name: String, stopped: tokio::sync::oneshot::Receiver<()>, ready: S
             for ip in [V4, V6] {
                 let name = name.clone();
                 tokio::task::spawn_local(async move {
-                    // The address may come later than the application.
+                    // The address may be added after the application has started.
                     let socket = loop {
                         match tokio::net::UdpSocket::bind((ip, DATAGRAMS)).await {
                             Ok(socket) => break socket,

@@ -1,7 +1,7 @@
-//! Hosts on a switch: network namespaces without names, each with `eth0`, joined by a bridge. They live as long as a
-//! descriptor or a process holds them, so there is nothing to remove.
-#![allow(clippy::unwrap_used)] // a panic is how a test fails
-#![allow(dead_code, reason = "each test uses its part")]
+//! Test hosts on a switch: anonymous network namespaces, each with an `eth0`, joined by a bridge. A
+//! namespace lives only while a descriptor or process references it, so no cleanup is needed.
+#![allow(clippy::unwrap_used)] // A panic is how a test fails.
+#![allow(dead_code, reason = "each test program uses only some of the helpers")]
 
 use pnet_base::MacAddr;
 use std::io::ErrorKind;
@@ -14,25 +14,27 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 use testbed::net::Namespace;
 use vip::interface::Interface;
-use vip::manager::{Event, Manager, Wanted};
+use vip::manager::{DesiredAddress, Event, Manager};
 
-/// For what must happen; only a failure waits so long.
-pub const LIMIT: Duration = Duration::from_secs(60);
-const INSIDE: &str = "UNDERSTUDY_TEST_VIP";
+/// Timeout for expected events. Only a failing test waits this long.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+const CHILD_TEST_VAR: &str = "UNDERSTUDY_TEST_VIP";
 const PORT: u16 = 7000;
 
-/// Runs the test again, in a process with a network of its own.
-pub fn in_own_network(test: &str, work: impl FnOnce()) {
+/// Re-runs the test named `test` in a child process with a private network namespace, where it
+/// calls `work`.
+pub fn in_private_network(test: &str, work: impl FnOnce()) {
     testbed::require_root();
-    if std::env::var(INSIDE).is_ok_and(|inside| inside == test) {
+    if std::env::var(CHILD_TEST_VAR).is_ok_and(|inside| inside == test) {
         return work();
     }
-    let mut own = Command::new("unshare");
-    own.arg("--net")
+    let mut command = Command::new("unshare");
+    command
+        .arg("--net")
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture"])
-        .env(INSIDE, test);
-    let output = own.output().unwrap();
+        .env(CHILD_TEST_VAR, test);
+    let output = command.output().unwrap();
     let (out, err) = (
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
@@ -44,14 +46,15 @@ pub fn in_own_network(test: &str, work: impl FnOnce()) {
     eprintln!("{err}");
 }
 
-/// A machine.
+/// A simulated host.
 pub struct Host {
     pub name: String,
     net: Namespace,
     dir: tempfile::TempDir,
 }
 
-/// A client and nodes, all in 10.0.0.0/24 and fd00::/64: the client is .1, node n is .10 + n.
+/// A client and several nodes in 10.0.0.0/24 and fd00::/64. The client has host number 1, and node
+/// n has 10 + n.
 pub struct Net {
     pub client: Host,
     pub nodes: Vec<Host>,
@@ -71,7 +74,7 @@ impl Net {
         ]);
         run(&["ip", "link", "set", "br0", "up"]);
         let client = Host::new("client", 1);
-        // The client never looks for itself: only what it is told moves it.
+        // Disable neighbour revalidation, so that only announcements update the client's entries.
         client.sysctl("ipv4/neigh/eth0/base_reachable_time_ms", "3600000");
         client.sysctl("ipv6/neigh/eth0/base_reachable_time_ms", "3600000");
         client.sysctl("ipv4/neigh/eth0/delay_first_probe_time", "3600");
@@ -94,7 +97,7 @@ impl Host {
         };
         Namespace::open("/proc/self/ns/net")
             .unwrap()
-            .cable(name, &host.net)
+            .add_veth(name, &host.net)
             .unwrap();
         run(&["ip", "link", "set", name, "master", "br0", "up"]);
         host.sysctl("ipv6/conf/all/accept_dad", "0");
@@ -102,14 +105,15 @@ impl Host {
         host.ip(&format!("address add 10.0.0.{number}/24 dev eth0"));
         host.ip("link set eth0 up");
         host.ip(&format!("address add fd00::{number}/64 dev eth0 nodad"));
-        // The switch notices a carrier later; until then it drops.
-        until("the port works", || {
+        // The bridge detects the carrier with a delay and drops frames until then.
+        wait_until("the bridge port is forwarding", || {
             run(&["ip", "-d", "link", "show", name]).contains("state forwarding")
         });
         host
     }
 
-    /// Sockets that `work` opens and threads and processes that it starts are this host's.
+    /// Runs `work` in this host's namespace. Sockets, threads and processes that it creates belong
+    /// to the host.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         self.net.inside(work).unwrap()
     }
@@ -133,14 +137,14 @@ impl Host {
     }
 
     pub fn eth0(&self) -> Interface {
-        self.snapshot().named("eth0").unwrap().clone()
+        self.snapshot().interface_by_name("eth0").unwrap().clone()
     }
 
     pub fn mac(&self) -> MacAddr {
         self.eth0().mac.unwrap()
     }
 
-    pub fn has(&self, ip: &str) -> bool {
+    pub fn has_address(&self, ip: &str) -> bool {
         let ip: IpAddr = ip.parse().unwrap();
         self.snapshot()
             .addresses
@@ -148,13 +152,13 @@ impl Host {
             .any(|address| address.ip == ip)
     }
 
-    pub fn record(&self) -> PathBuf {
+    pub fn record_path(&self) -> PathBuf {
         self.dir.path().join("addresses.json")
     }
 
-    pub fn manager(&self) -> Node {
+    pub fn start_manager(&self) -> Node {
         let (sender, events) = channel();
-        let record = self.record();
+        let record = self.record_path();
         let manager =
             self.inside(|| Manager::new(&record, move |event| drop(sender.send(event))).unwrap());
         Node {
@@ -164,7 +168,7 @@ impl Host {
         }
     }
 
-    /// Where this host thinks that `ip` is.
+    /// Returns the MAC address in this host's neighbour entry for `ip`, or an empty string.
     pub fn neighbor(&self, ip: &str) -> String {
         let text = self.ip(&format!("neighbour show {ip} dev eth0"));
         text.split_whitespace()
@@ -174,12 +178,12 @@ impl Host {
             .to_owned()
     }
 
-    /// Answers every datagram with its name, until it is dropped.
-    pub fn answer(&self) -> Answering {
+    /// Responds to every datagram with the host's name until the returned guard is dropped.
+    pub fn start_responder(&self) -> Responder {
         let stop = Arc::new(AtomicBool::new(false));
-        for at in ["0.0.0.0", "::"] {
+        for bind_address in ["0.0.0.0", "::"] {
             let socket = self.inside(|| {
-                let any = SocketAddr::new(at.parse().unwrap(), PORT);
+                let any = SocketAddr::new(bind_address.parse().unwrap(), PORT);
                 let socket = socket2::Socket::new(
                     socket2::Domain::for_address(any),
                     socket2::Type::DGRAM,
@@ -205,11 +209,12 @@ impl Host {
                 }
             });
         }
-        Answering(stop)
+        Responder(stop)
     }
 
-    /// Asks `ip` every two milliseconds until `host` answers; gives how long after `since` that was.
-    pub fn reaches(&self, ip: &str, host: &str, since: Instant) -> Duration {
+    /// Sends a datagram to `ip` every 2 ms until `host` responds. Returns the time elapsed since
+    /// `since`.
+    pub fn wait_reachable(&self, ip: &str, host: &str, since: Instant) -> Duration {
         let to = SocketAddr::new(ip.parse().unwrap(), PORT);
         let socket = self
             .inside(|| UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap());
@@ -217,38 +222,38 @@ impl Host {
             .set_read_timeout(Some(Duration::from_millis(2)))
             .unwrap();
         let mut buffer = [0; 64];
-        while since.elapsed() < LIMIT {
+        while since.elapsed() < TIMEOUT {
             let _ = socket.send_to(b"who", to);
             match socket.recv_from(&mut buffer) {
                 Ok((length, _)) if &buffer[..length] == host.as_bytes() => return since.elapsed(),
-                Err(why)
+                Err(err)
                     if !matches!(
-                        why.kind(),
+                        err.kind(),
                         ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::HostUnreachable
                     ) =>
                 {
-                    panic!("{ip}: {why}")
+                    panic!("{ip}: {err}")
                 }
                 _ => {}
             }
         }
         panic!(
-            "{} does not reach {host} at {ip}: it is at {:?}",
+            "{} cannot reach {host} at {ip}: its neighbour entry is {:?}",
             self.name,
             self.neighbor(ip)
         );
     }
 }
 
-pub struct Answering(Arc<AtomicBool>);
+pub struct Responder(Arc<AtomicBool>);
 
-impl Drop for Answering {
+impl Drop for Responder {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// A manager and what it told.
+/// An address manager and the events that it has reported.
 pub struct Node {
     pub manager: Manager,
     events: Receiver<Event>,
@@ -256,16 +261,19 @@ pub struct Node {
 }
 
 impl Node {
-    /// The next event of this kind; those before it are in `seen`.
-    pub fn event<T>(&mut self, wanted: impl Fn(&Event) -> Option<T>) -> T {
-        let deadline = Instant::now() + LIMIT;
+    /// Waits for the next event for which `matcher` returns `Some`. All events received are
+    /// appended to `seen`.
+    pub fn wait_event<T>(&mut self, matcher: impl Fn(&Event) -> Option<T>) -> T {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let event = self
-                .events
-                .recv_timeout(left)
-                .unwrap_or_else(|_| panic!("it did not happen; seen: {:#?}", self.seen));
-            let found = wanted(&event);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let event = self.events.recv_timeout(remaining).unwrap_or_else(|_| {
+                panic!(
+                    "timed out waiting for the event; received: {:#?}",
+                    self.seen
+                )
+            });
+            let found = matcher(&event);
             self.seen.push(event);
             if let Some(found) = found {
                 return found;
@@ -273,22 +281,25 @@ impl Node {
         }
     }
 
-    /// What was told until now.
-    pub fn told(&mut self) -> &[Event] {
+    /// Returns all events reported so far.
+    pub fn all_events(&mut self) -> &[Event] {
         self.seen.extend(self.events.try_iter());
         &self.seen
     }
 }
 
-pub fn wanted(text: &str) -> Wanted {
+pub fn desired_address(text: &str) -> DesiredAddress {
     text.parse().unwrap()
 }
 
-/// Waits for what must become true.
-pub fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
+/// Polls until `done` returns true. Panics after [`TIMEOUT`].
+pub fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !done() {
-        assert!(Instant::now() < deadline, "{what}: never");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         std::thread::sleep(Duration::from_millis(5));
     }
 }

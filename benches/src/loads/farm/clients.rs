@@ -1,4 +1,4 @@
-//! Clients of the farm: many short connections, and long ones that note resets and stalls.
+//! Clients of the farm: many short connections, and long-lived ones that record resets and stalls.
 
 use anyhow::{Context, Result};
 use rustix::net::{AddressFamily, SocketType, bind, socket};
@@ -10,35 +10,37 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use testbed::net::Namespace;
 
-/// One connection, asked once: the client's address and the server's name.
-pub fn once(to: SocketAddr) -> Result<(SocketAddr, String)> {
+/// Opens a connection and sends one request. Returns the client's address and the server's name.
+pub fn request_once(to: SocketAddr) -> Result<(SocketAddr, String)> {
     let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(10))?;
-    // It leaves no port waiting: a minute's worth of those, and looking for a free one is all that is measured.
+    // Close with a reset to avoid TIME_WAIT. Otherwise the search for a free port would dominate
+    // the measurement.
     rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO))?;
-    Ok((stream.local_addr()?, question(&mut stream)?))
+    Ok((stream.local_addr()?, send_request(&mut stream)?))
 }
 
-/// One connection from a chosen port, given up soon.
-pub fn attempt(to: SocketAddrV4, port: u16, patience: Duration) -> Result<String> {
+/// Connects from the given port and sends one request, with a short timeout. Returns the server's
+/// name.
+pub fn request_from_port(to: SocketAddrV4, port: u16, timeout: Duration) -> Result<String> {
     let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
     bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port))?;
     rustix::io::ioctl_fionbio(&socket, true)?;
-    // It is on its way; the answer is asked for within the time.
+    // The connect is non-blocking, and its completion is polled below.
     let _ = rustix::net::connect(&socket, &to);
     let mut stream = TcpStream::from(socket);
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     while stream.peer_addr().is_err() {
         if Instant::now() > deadline {
-            anyhow::bail!("no answer");
+            anyhow::bail!("connection timed out");
         }
         std::thread::sleep(Duration::from_millis(1));
     }
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(patience))?;
-    question(&mut stream)
+    stream.set_read_timeout(Some(timeout))?;
+    send_request(&mut stream)
 }
 
-fn question(stream: &mut TcpStream) -> Result<String> {
+fn send_request(stream: &mut TcpStream) -> Result<String> {
     stream.write_all(b"?")?;
     let mut bytes = [0; 16];
     let length = stream.read(&mut bytes)?;
@@ -46,127 +48,135 @@ fn question(stream: &mut TcpStream) -> Result<String> {
     Ok(String::from_utf8_lossy(&bytes[..length]).trim().to_owned())
 }
 
-/// Runs `work` in four threads on `host` for a while; gives turns a second.
-pub fn rate(host: &Namespace, time: Duration, work: impl Fn() -> Result<()> + Sync) -> Result<f64> {
-    rate_with(host, time, || Ok(()), |()| work())
-}
-
-/// The same with something that each thread makes first.
-pub fn rate_with<T>(
+/// Runs `work` repeatedly in four threads on `host` for `time`. Returns the iterations per second.
+pub fn measure_rate(
     host: &Namespace,
     time: Duration,
-    make: impl Fn() -> Result<T> + Sync,
+    work: impl Fn() -> Result<()> + Sync,
+) -> Result<f64> {
+    measure_rate_with(host, time, || Ok(()), |()| work())
+}
+
+/// Like [`measure_rate`], with per-thread state that `init` creates.
+pub fn measure_rate_with<T>(
+    host: &Namespace,
+    time: Duration,
+    init: impl Fn() -> Result<T> + Sync,
     work: impl Fn(&mut T) -> Result<()> + Sync,
 ) -> Result<f64> {
-    let turns = AtomicU64::new(0);
+    let iterations = AtomicU64::new(0);
     let start = Instant::now();
     std::thread::scope(|scope| {
-        let one = || {
+        let worker = || {
             host.enter()?;
-            let mut own = make()?;
+            let mut state = init()?;
             while start.elapsed() < time {
-                work(&mut own)?;
-                turns.fetch_add(1, Ordering::Relaxed);
+                work(&mut state)?;
+                iterations.fetch_add(1, Ordering::Relaxed);
             }
             Ok(())
         };
-        let threads: Vec<_> = (0..4).map(|_| scope.spawn(one)).collect();
+        let threads: Vec<_> = (0..4).map(|_| scope.spawn(worker)).collect();
         threads.into_iter().try_for_each(|thread| {
             thread
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     })
-    .map(|()| turns.into_inner() as f64 / start.elapsed().as_secs_f64())
+    .map(|()| iterations.into_inner() as f64 / start.elapsed().as_secs_f64())
 }
 
-/// A connection that asks all the time.
-pub struct Asking(TcpStream);
+/// A persistent connection for repeated requests.
+pub struct Connection(TcpStream);
 
-impl Asking {
-    /// Connects.
-    pub fn new(to: SocketAddr) -> Result<Asking> {
+impl Connection {
+    /// Connects to `to`.
+    pub fn new(to: SocketAddr) -> Result<Connection> {
         let stream = TcpStream::connect_timeout(&to, Duration::from_secs(10))?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        Ok(Asking(stream))
+        Ok(Connection(stream))
     }
 
-    /// One question.
-    pub fn ask(&mut self) -> Result<()> {
-        question(&mut self.0).map(drop)
+    /// Sends one request and waits for the response.
+    pub fn request(&mut self) -> Result<()> {
+        send_request(&mut self.0).map(drop)
     }
 }
 
-/// What a long connection saw since it was last asked.
+/// The observations of one long-lived connection.
 #[derive(Clone, Default, Debug)]
-pub struct Saw {
-    /// All servers that answered.
+pub struct ConnectionStats {
+    /// All servers that have responded.
     pub servers: Vec<String>,
-    /// It broke.
+    /// True if the connection has broken.
     pub broken: bool,
-    /// The longest time between a question and its answer.
+    /// The longest response time since the last `take_stats`.
     pub stall: Duration,
 }
 
-/// Long connections, each in a thread.
-pub struct Long {
-    saw: Vec<Arc<Mutex<Saw>>>,
+/// A group of long-lived connections, each in its own thread.
+pub struct LongConnections {
+    stats: Vec<Arc<Mutex<ConnectionStats>>>,
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Long {
-    /// `count` of them, each answered once at least.
-    pub fn start(host: &Namespace, to: SocketAddr, count: usize) -> Result<Long> {
+impl LongConnections {
+    /// Opens `count` connections and waits until each has received a response.
+    pub fn start(host: &Namespace, to: SocketAddr, count: usize) -> Result<LongConnections> {
         let stop = Arc::new(AtomicBool::new(false));
-        let (mut saw, mut threads) = (Vec::new(), Vec::new());
+        let (mut stats, mut threads) = (Vec::new(), Vec::new());
         for _ in 0..count {
-            let (host, stop, mine) = (
+            let (host, stop, own_stats) = (
                 host.clone(),
                 stop.clone(),
-                Arc::new(Mutex::new(Saw::default())),
+                Arc::new(Mutex::new(ConnectionStats::default())),
             );
-            saw.push(mine.clone());
+            stats.push(own_stats.clone());
             threads.push(std::thread::spawn(move || {
-                if talk(&host, to, &mine, &stop).is_err()
-                    && let Ok(mut saw) = mine.lock()
+                if run_connection(&host, to, &own_stats, &stop).is_err()
+                    && let Ok(mut stats) = own_stats.lock()
                 {
-                    saw.broken = true;
+                    stats.broken = true;
                 }
             }));
         }
-        let long = Long { saw, stop, threads };
+        let long = LongConnections {
+            stats,
+            stop,
+            threads,
+        };
         let deadline = Instant::now() + Duration::from_secs(30);
-        while long.look().iter().any(|saw| saw.servers.is_empty()) {
+        while long.snapshot().iter().any(|stats| stats.servers.is_empty()) {
             anyhow::ensure!(
                 Instant::now() < deadline,
-                "not all long connections were answered"
+                "not all long-lived connections received a response"
             );
             std::thread::sleep(Duration::from_millis(5));
         }
         Ok(long)
     }
 
-    fn look(&self) -> Vec<Saw> {
-        self.saw
+    fn snapshot(&self) -> Vec<ConnectionStats> {
+        self.stats
             .iter()
-            .filter_map(|saw| saw.lock().ok().map(|saw| saw.clone()))
+            .filter_map(|stats| stats.lock().ok().map(|stats| stats.clone()))
             .collect()
     }
 
-    /// What they saw since the last time; connections that are waiting at this moment count with what they waited.
-    pub fn take(&self) -> Vec<Saw> {
-        let all = self.look();
-        for saw in &self.saw {
-            if let Ok(mut saw) = saw.lock() {
-                saw.stall = Duration::ZERO;
+    /// Returns the observations of all connections, and resets their longest response times.
+    pub fn take_stats(&self) -> Vec<ConnectionStats> {
+        let all = self.snapshot();
+        for stats in &self.stats {
+            if let Ok(mut stats) = stats.lock() {
+                stats.stall = Duration::ZERO;
             }
         }
         all
     }
 
-    /// Ends them.
+    /// Closes the connections.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
@@ -175,17 +185,22 @@ impl Long {
     }
 }
 
-fn talk(host: &Namespace, to: SocketAddr, saw: &Mutex<Saw>, stop: &AtomicBool) -> Result<()> {
+fn run_connection(
+    host: &Namespace,
+    to: SocketAddr,
+    stats: &Mutex<ConnectionStats>,
+    stop: &AtomicBool,
+) -> Result<()> {
     host.enter()?;
-    let mut stream = Asking::new(to)?;
+    let mut stream = Connection::new(to)?;
     while !stop.load(Ordering::Relaxed) {
-        let asked = Instant::now();
-        let name = question(&mut stream.0)?;
+        let sent_at = Instant::now();
+        let name = send_request(&mut stream.0)?;
         {
-            let mut saw = saw.lock().ok().context("poisoned")?;
-            saw.stall = saw.stall.max(asked.elapsed());
-            if !saw.servers.contains(&name) {
-                saw.servers.push(name);
+            let mut stats = stats.lock().ok().context("poisoned")?;
+            stats.stall = stats.stall.max(sent_at.elapsed());
+            if !stats.servers.contains(&name) {
+                stats.servers.push(name);
             }
         }
         std::thread::sleep(Duration::from_millis(10));

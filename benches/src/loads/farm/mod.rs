@@ -1,4 +1,5 @@
-//! A farm of three servers on a switch: how it spreads, what the filter costs, and what clients see of deaths.
+//! Benchmarks a farm of three servers on a switch: the distribution of connections, the cost of the
+//! filter, and the effect of server failures on clients.
 
 mod clients;
 mod servers;
@@ -8,7 +9,10 @@ use crate::options::Column;
 use crate::rig::{Needs, Rig};
 use crate::stats::{Aim, Bound, Metric, Readings, Reference};
 use anyhow::{Context, Result, ensure};
-use clients::{Asking, Long, Saw, attempt, once, rate, rate_with};
+use clients::{
+    Connection, ConnectionStats, LongConnections, measure_rate, measure_rate_with,
+    request_from_port, request_once,
+};
 use servers::{PORT, Servers, VIP, name};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -16,9 +20,9 @@ use std::time::{Duration, Instant};
 use testbed::net::Namespace;
 
 const SERVERS: usize = 3;
-/// The clients' host, after the servers.
+/// The index of the clients' host, which follows those of the servers.
 const CLIENT: usize = SERVERS;
-const LONG: usize = 40;
+const LONG_CONNECTIONS: usize = 40;
 
 const SPREAD: &str = "furthest from even";
 const PREDICTED: &str = "predicted, part of all";
@@ -31,15 +35,15 @@ const DRAINED: &str = "server drained: broken or moved";
 const ARP_RESET: &str = "ARP owner killed: others broken or moved";
 const ARP_STALL: &str = "ARP owner killed: longest stall of others";
 
-/// See the module.
+/// The `farm` benchmark.
 #[derive(Default)]
 pub struct FarmLoad {
     servers: Option<Servers>,
 }
 
 impl Load for FarmLoad {
-    fn about(&self) -> &'static str {
-        "three servers behind one address: spread, new connections through the filter, deaths under long connections"
+    fn description(&self) -> &'static str {
+        "three servers behind one address: distribution, connection rate through the filter, and server failures under long-lived connections"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -129,23 +133,26 @@ impl Load for FarmLoad {
     }
 
     fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let servers = self.servers.as_mut().context("it was prepared")?;
+        let servers = self.servers.as_mut().context("prepare was not called")?;
         let to = match column {
-            // A server that answers no ARP for the farm, by its own address.
+            // The baseline uses the own address of a server that is not the farm's ARP responder.
             Column::Plain => SocketAddr::new("10.9.0.3".parse()?, PORT),
             _ => vip()?,
         };
         let time = rig.size(Duration::from_secs(3), Duration::from_millis(300));
         let client = servers.lan.hosts[CLIENT].clone();
         let mut readings = Readings::new();
-        readings.insert(CONNECTIONS, rate(&client, time, || once(to).map(drop))?);
+        readings.insert(
+            CONNECTIONS,
+            measure_rate(&client, time, || request_once(to).map(drop))?,
+        );
         readings.insert(
             REQUESTS,
-            rate_with(&client, time, || Asking::new(to), Asking::ask)?,
+            measure_rate_with(&client, time, || Connection::new(to), Connection::request)?,
         );
         if column == Column::Ours {
-            readings.extend(spread(servers, rig.size(3_000, 300))?);
-            readings.extend(deaths(servers)?);
+            readings.extend(measure_spread(servers, rig.size(3_000, 300))?);
+            readings.extend(measure_failures(servers)?);
         }
         Ok(readings)
     }
@@ -159,16 +166,16 @@ fn vip() -> Result<SocketAddr> {
     Ok(SocketAddr::new(VIP.parse()?, PORT))
 }
 
-fn spread(servers: &Servers, count: usize) -> Result<Vec<(&'static str, f64)>> {
+fn measure_spread(servers: &Servers, count: usize) -> Result<Vec<(&'static str, f64)>> {
     let (host, to) = (servers.lan.hosts[CLIENT].clone(), vip()?);
-    let asked: Vec<(SocketAddr, String)> =
-        host.inside(|| (0..count).map(|_| once(to)).collect::<Result<_>>())??;
+    let queried: Vec<(SocketAddr, String)> =
+        host.inside(|| (0..count).map(|_| request_once(to)).collect::<Result<_>>())??;
     let mut counts: BTreeMap<&str, usize> = (1..=SERVERS)
         .map(|number| (["n1", "n2", "n3"][number - 1], 0))
         .collect();
     let mut predicted = 0;
-    for (client, server) in &asked {
-        predicted += usize::from(servers.whose(1, *client)?.as_ref() == Some(server));
+    for (client, server) in &queried {
+        predicted += usize::from(servers.assigned_server(1, *client)?.as_ref() == Some(server));
         *counts.entry(server).or_default() += 1;
     }
     let even = count as f64 / SERVERS as f64;
@@ -182,66 +189,71 @@ fn spread(servers: &Servers, count: usize) -> Result<Vec<(&'static str, f64)>> {
     ])
 }
 
-/// Broken or moved, of those that were not at `dead`.
-fn harmed(saw: &[Saw], dead: &str) -> f64 {
-    saw.iter()
-        .filter(|saw| saw.servers.first().is_some_and(|first| first != dead))
-        .filter(|saw| saw.broken || saw.servers.len() > 1)
+/// Returns the number of connections that broke or moved, among those that were not served by
+/// `dead`.
+fn count_disrupted(stats: &[ConnectionStats], dead: &str) -> f64 {
+    stats
+        .iter()
+        .filter(|stats| stats.servers.first().is_some_and(|first| first != dead))
+        .filter(|stats| stats.broken || stats.servers.len() > 1)
         .count() as f64
 }
 
-fn deaths(servers: &mut Servers) -> Result<Vec<(&'static str, f64)>> {
+fn measure_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f64)>> {
     let client = servers.lan.hosts[CLIENT].clone();
-    let arp = number_of_arp(servers, 1)?;
+    let arp = arp_responder(servers, 1)?;
     let other = (1..=SERVERS)
         .find(|number| *number != arp)
-        .context("there are three")?;
+        .context("the farm needs three servers")?;
     let third = (1..=SERVERS)
         .rfind(|number| *number != arp && *number != other)
-        .context("there are three")?;
+        .context("the farm needs three servers")?;
     let ports = ports_of(servers, arp, &name(other))?;
-    let long = Long::start(&client, vip()?, LONG)?;
+    let long = LongConnections::start(&client, vip()?, LONG_CONNECTIONS)?;
 
-    long.take();
+    long.take_stats();
     let start = Instant::now();
     servers.power_off(other)?;
-    let taken = until_answered(&client, ports, start)?;
+    let taken = time_until_response(&client, ports, start)?;
     servers.wait_serving(arp, SERVERS - 1)?;
-    let killed = harmed(&long.take(), &name(other));
-    let younger = Long::start(&client, vip()?, LONG)?;
+    let killed = count_disrupted(&long.take_stats(), &name(other));
+    let newer = LongConnections::start(&client, vip()?, LONG_CONNECTIONS)?;
 
-    back(servers, other, arp)?;
+    rejoin_server(servers, other, arp)?;
     settle();
-    let returned = harmed(&long.take(), &name(other)) - killed + harmed(&younger.take(), "");
+    let returned = count_disrupted(&long.take_stats(), &name(other)) - killed
+        + count_disrupted(&newer.take_stats(), "");
 
-    servers.ask(arp, {
+    servers.with_farm(arp, {
         let name = name(third);
         move |farm, now| farm.drain(&name, true, now)
     })??;
     servers.wait_serving(arp, SERVERS - 1)?;
     settle();
-    let drained = harmed(&younger.take(), "") + harmed(&long.take(), &name(other)) - killed;
+    let drained = count_disrupted(&newer.take_stats(), "")
+        + count_disrupted(&long.take_stats(), &name(other))
+        - killed;
 
     servers.power_off(arp)?;
     servers.wait_serving(other, SERVERS - 2)?;
     settle();
-    let saw = younger.take();
+    let stats = newer.take_stats();
     let lost = name(arp);
-    let stall = saw
+    let stall = stats
         .iter()
-        .filter(|saw| saw.servers.first() != Some(&lost))
-        .map(|saw| saw.stall)
+        .filter(|stats| stats.servers.first() != Some(&lost))
+        .map(|stats| stats.stall)
         .max()
         .unwrap_or_default();
-    let arp_killed = harmed(&saw, &lost);
+    let arp_killed = count_disrupted(&stats, &lost);
 
-    servers.ask(other, {
+    servers.with_farm(other, {
         let name = name(third);
         move |farm, now| farm.drain(&name, false, now)
     })??;
-    back(servers, arp, other)?;
+    rejoin_server(servers, arp, other)?;
     long.stop();
-    younger.stop();
+    newer.stop();
     Ok(vec![
         (KILLED_RESET, killed),
         (KILLED_TAKEN, taken.as_secs_f64()),
@@ -252,33 +264,37 @@ fn deaths(servers: &mut Servers) -> Result<Vec<(&'static str, f64)>> {
     ])
 }
 
-fn back(servers: &mut Servers, number: usize, asked: usize) -> Result<()> {
-    servers.lan.cable(number, true)?;
+fn rejoin_server(servers: &mut Servers, number: usize, queried: usize) -> Result<()> {
+    servers.lan.set_plugged(number, true)?;
     servers.boot(number)?;
-    servers.wait_serving(asked, SERVERS)
+    servers.wait_serving(queried, SERVERS)
 }
 
-/// Time for every long connection to be answered again, or to break.
+/// Waits long enough for every long-lived connection to get a response again or to break.
 fn settle() {
     std::thread::sleep(Duration::from_millis(1_500));
 }
 
-fn number_of_arp(servers: &Servers, asked: usize) -> Result<usize> {
-    let status = servers.ask(asked, |farm, now| farm.status(now))?;
-    let at = status
+fn arp_responder(servers: &Servers, queried: usize) -> Result<usize> {
+    let status = servers.with_farm(queried, |farm, now| farm.status(now))?;
+    let index = status
         .servers
         .iter()
         .position(|server| server.answers_arp)
-        .context("nobody answers ARP")?;
-    Ok(at + 1)
+        .context("no server responds to ARP")?;
+    Ok(index + 1)
 }
 
-/// Ports of the client that belong to the share of `server`.
-fn ports_of(servers: &Servers, asked: usize, server: &str) -> Result<Vec<u16>> {
+/// Returns the client ports that are assigned to `server`.
+fn ports_of(servers: &Servers, queried: usize, server: &str) -> Result<Vec<u16>> {
     let ip: IpAddr = format!("10.9.0.{}", CLIENT + 1).parse()?;
     let mut ports = Vec::new();
     for port in 10_000..11_000 {
-        if servers.whose(asked, SocketAddr::new(ip, port))?.as_deref() == Some(server) {
+        if servers
+            .assigned_server(queried, SocketAddr::new(ip, port))?
+            .as_deref()
+            == Some(server)
+        {
             ports.push(port);
         }
     }
@@ -290,19 +306,20 @@ fn ports_of(servers: &Servers, asked: usize, server: &str) -> Result<Vec<u16>> {
     Ok(ports)
 }
 
-/// Tries one port after the other, each for a short time.
-fn until_answered(client: &Namespace, ports: Vec<u16>, start: Instant) -> Result<Duration> {
+/// Tries the ports in turn, each with a short timeout. Returns the time from `start` to the first
+/// response.
+fn time_until_response(client: &Namespace, ports: Vec<u16>, start: Instant) -> Result<Duration> {
     let client = client.clone();
     let to = SocketAddrV4::new(VIP.parse()?, PORT);
-    let trying = std::thread::spawn(move || {
+    let prober = std::thread::spawn(move || {
         client.enter()?;
-        let answered = ports
+        let responded = ports
             .into_iter()
-            .any(|port| attempt(to, port, Duration::from_millis(50)).is_ok());
-        ensure!(answered, "the dead server's share was never answered");
+            .any(|port| request_from_port(to, port, Duration::from_millis(50)).is_ok());
+        ensure!(responded, "no server took over the dead server's share");
         Ok(start.elapsed())
     });
-    trying
+    prober
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -1,4 +1,5 @@
-//! The servers of the farm: what a daemon drives, with beats through memory, and an application that says its name. Their hosts are on a switch.
+//! The farm's servers, on hosts that share a switch. Each runs a `Farm` as the daemon would, with
+//! heartbeats passed in memory, and an application that responds with the server's name.
 
 use anyhow::{Context, Result, bail};
 use std::io::{Read, Write};
@@ -10,16 +11,16 @@ use std::time::{Duration, Instant};
 use testbed::net::Lan;
 use vip::farm::{Affinity, Farm, Protocol, Rule, Settings, VirtualAddress};
 
-/// The farm's address.
+/// The farm's virtual address.
 pub const VIP: &str = "10.9.0.100";
-/// Distributed by the client's port.
+/// The service port. Its connections are distributed by client port.
 pub const PORT: u16 = 81;
 
 type Task = Box<dyn FnOnce(&mut Farm, Duration) + Send>;
 
 enum Event {
-    Beat(usize, Vec<u8>),
-    Do(Task),
+    Heartbeat(usize, Vec<u8>),
+    Run(Task),
     Stop,
     Kill,
 }
@@ -31,16 +32,16 @@ struct Node {
 
 type Peers = Arc<Mutex<Vec<Option<Sender<Event>>>>>;
 
-/// All of them.
+/// All servers of the farm.
 pub struct Servers {
-    /// The hosts: servers first.
+    /// The hosts, with the servers first.
     pub lan: Lan,
     nodes: Vec<Option<Node>>,
     peers: Peers,
     start: Instant,
 }
 
-/// Name of a server.
+/// Returns the name of server `number`.
 pub fn name(number: usize) -> String {
     format!("n{number}")
 }
@@ -66,7 +67,7 @@ fn settings(servers: usize) -> Result<Settings> {
 }
 
 impl Servers {
-    /// Starts `servers`, and `clients` hosts more.
+    /// Starts `servers` servers, and creates `clients` more hosts for clients.
     pub fn start(servers: usize, clients: usize) -> Result<Servers> {
         let mut all = Servers {
             lan: Lan::new(servers + clients)?,
@@ -75,20 +76,20 @@ impl Servers {
             start: Instant::now(),
         };
         for number in 1..=servers {
-            all.application(number)?;
+            all.start_application(number)?;
             all.boot(number)?;
         }
         all.wait_serving(1, servers)?;
         Ok(all)
     }
 
-    fn application(&self, number: usize) -> Result<()> {
+    fn start_application(&self, number: usize) -> Result<()> {
         let listener =
             self.lan.hosts[number - 1].inside(|| TcpListener::bind(("0.0.0.0", PORT)))??;
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let line = format!("{}\n", name(number));
-                std::thread::spawn(move || answer(stream, line.as_bytes()));
+                std::thread::spawn(move || serve_connection(stream, line.as_bytes()));
             }
         });
         Ok(())
@@ -105,25 +106,25 @@ impl Servers {
         let daemon = self.lan.hosts[number - 1].inside(|| {
             let farm = Farm::new(settings, &name(number), start.elapsed())?;
             anyhow::Ok(std::thread::spawn(move || {
-                drive(farm, number, &inbox, &peers, start)
+                run_daemon(farm, number, &inbox, &peers, start)
             }))
         })??;
         self.nodes[number - 1] = Some(Node { events, daemon });
         Ok(())
     }
 
-    /// The machine is dead: nothing it does is heard.
+    /// Simulates a dead machine by unplugging it and stopping its farm without cleanup.
     pub fn power_off(&mut self, number: usize) -> Result<()> {
-        self.lan.cable(number, false)?;
-        self.end(number, Event::Kill)
+        self.lan.set_plugged(number, false)?;
+        self.stop_daemon(number, Event::Kill)
     }
 
-    fn end(&mut self, number: usize, how: Event) -> Result<()> {
+    fn stop_daemon(&mut self, number: usize, event: Event) -> Result<()> {
         if let Ok(mut peers) = self.peers.lock() {
             peers[number - 1] = None;
         }
         if let Some(node) = self.nodes[number - 1].take() {
-            let _ = node.events.send(how);
+            let _ = node.events.send(event);
             node.daemon
                 .join()
                 .map_err(|_| anyhow::anyhow!("a daemon panicked"))?;
@@ -131,27 +132,28 @@ impl Servers {
         Ok(())
     }
 
-    /// Asks the farm of server `number`.
-    pub fn ask<T: Send + 'static>(
+    /// Runs `query` on the farm of server `number` and returns its result.
+    pub fn with_farm<T: Send + 'static>(
         &self,
         number: usize,
-        question: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static,
+        query: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static,
     ) -> Result<T> {
-        let (answer, wait) = channel();
+        let (sender, receiver) = channel();
         let node = self.nodes[number - 1]
             .as_ref()
-            .context("its daemon does not run")?;
-        let _ = node.events.send(Event::Do(Box::new(move |farm, now| {
-            drop(answer.send(question(farm, now)))
+            .context("the server's daemon is not running")?;
+        let _ = node.events.send(Event::Run(Box::new(move |farm, now| {
+            drop(sender.send(query(farm, now)))
         })));
-        wait.recv().context("a daemon has ended")
+        receiver.recv().context("a daemon has exited")
     }
 
-    /// Waits until `count` servers share everything, in the words of server `number`.
+    /// Waits until server `number` reports that `count` servers share all traffic, and every
+    /// running server accepts its full share.
     pub fn wait_serving(&self, number: usize, count: usize) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let status = self.ask(number, |farm, now| farm.status(now))?;
+            let status = self.with_farm(number, |farm, now| farm.status(now))?;
             let serving = status
                 .servers
                 .iter()
@@ -161,66 +163,75 @@ impl Servers {
                 (1..=self.nodes.len()).filter(|number| self.nodes[number - 1].is_some());
             if serving == count
                 && running.all(|number| {
-                    self.ask(number, |farm, _| farm.takes_its_share())
+                    self.with_farm(number, |farm, _| farm.accepts_full_share())
                         .unwrap_or(false)
                 })
             {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                bail!("{serving} servers serve, not {count}");
+                bail!("{serving} servers are serving, expected {count}");
             }
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Who gets the client's connection.
-    pub fn whose(&self, number: usize, client: SocketAddr) -> Result<Option<String>> {
-        let answers = self.ask(number, move |farm, _| {
-            farm.whose(client.ip(), Some(client.port()))
+    /// Returns the server to which server `number` assigns the client's connection.
+    pub fn assigned_server(&self, number: usize, client: SocketAddr) -> Result<Option<String>> {
+        let assignments = self.with_farm(number, move |farm, _| {
+            farm.assignments_for(client.ip(), Some(client.port()))
         })?;
-        Ok(answers.into_iter().next().and_then(|answer| answer.server))
+        Ok(assignments
+            .into_iter()
+            .next()
+            .and_then(|assignment| assignment.server))
     }
 }
 
 impl Drop for Servers {
     fn drop(&mut self) {
         for number in 1..=self.nodes.len() {
-            let _ = self.end(number, Event::Stop);
+            let _ = self.stop_daemon(number, Event::Stop);
         }
     }
 }
 
-fn answer(mut stream: TcpStream, line: &[u8]) {
+fn serve_connection(mut stream: TcpStream, line: &[u8]) {
     let mut byte = [0];
     while matches!(stream.read(&mut byte), Ok(1)) && stream.write_all(line).is_ok() {}
 }
 
-fn drive(mut farm: Farm, number: usize, inbox: &Receiver<Event>, peers: &Peers, start: Instant) {
-    farm.set_up(true, start.elapsed());
+fn run_daemon(
+    mut farm: Farm,
+    number: usize,
+    inbox: &Receiver<Event>,
+    peers: &Peers,
+    start: Instant,
+) {
+    farm.set_application_ready(true, start.elapsed());
     let send = |bytes: &[u8]| {
-        for (at, peer) in peers
+        for (index, peer) in peers
             .lock()
             .iter()
             .flat_map(|peers| peers.iter().enumerate())
         {
-            if let Some(peer) = peer.as_ref().filter(|_| at + 1 != number) {
-                let _ = peer.send(Event::Beat(number, bytes.to_vec()));
+            if let Some(peer) = peer.as_ref().filter(|_| index + 1 != number) {
+                let _ = peer.send(Event::Heartbeat(number, bytes.to_vec()));
             }
         }
     };
     loop {
         match inbox.recv_timeout(Duration::from_millis(20)) {
-            Ok(Event::Beat(from, bytes)) => {
-                drop(farm.on_beat(&name(from), &bytes, start.elapsed()))
+            Ok(Event::Heartbeat(from, bytes)) => {
+                drop(farm.on_heartbeat(&name(from), &bytes, start.elapsed()))
             }
-            Ok(Event::Do(command)) => command(&mut farm, start.elapsed()),
+            Ok(Event::Run(command)) => command(&mut farm, start.elapsed()),
             Ok(Event::Kill) => return std::mem::forget(farm),
             Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {}
         }
-        for beat in farm.tick(start.elapsed()) {
-            send(&beat);
+        for heartbeat in farm.tick(start.elapsed()) {
+            send(&heartbeat);
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::args::VerifyArgs;
 use crate::engine::api::{VerifyPhase, VerifyStatus};
 use crate::render;
-use fsrepl::node::options::Outcome;
+use fsrepl::node::options::EngineResult;
 use fsrepl::op::PreserveFailure;
 use fsrepl::report::{Failure, FailureKind};
 use fsrepl::verify::Side;
@@ -73,8 +73,7 @@ pub fn plan(subject: &Subject, source: Side, args: &VerifyArgs) -> String {
         ""
     };
     format!(
-        "{dry_run}The source of the repair is {source}. verify cannot determine whether its data is correct.\n\
-         Whatever differs on {target} is {fate}.\n{swap}"
+        "{dry_run}The source of the repair is {source}. verify cannot determine whether its data is correct.\nAny data that differs on {target} is {fate}.\n{swap}"
     )
 }
 
@@ -127,7 +126,7 @@ pub fn conflict_copies(subject: &Subject, status: &VerifyStatus) -> String {
             node.unwrap_or_else(|| format!("the {}", saved.side)),
             saved.copy.id,
             saved.copy.files,
-            render::bytes(saved.copy.bytes),
+            render::format_bytes(saved.copy.bytes),
             subject.name,
         );
     }
@@ -135,7 +134,7 @@ pub fn conflict_copies(subject: &Subject, status: &VerifyStatus) -> String {
 }
 
 /// Returns the error for a verify that was stopped or has failed.
-pub fn incomplete(what: String, status: &VerifyStatus) -> Failure {
+pub fn incomplete(operation: String, status: &VerifyStatus) -> Failure {
     let waiver = "to overwrite without a conflict copy, use --no-preserve";
     let hint = match status.reason_code {
         Some(PreserveFailure::NoSpace) => format!(
@@ -151,11 +150,11 @@ pub fn incomplete(what: String, status: &VerifyStatus) -> Failure {
         None => "see `understudy status`, and run the command again".to_owned(),
     };
     let cause = status.reason.as_deref().unwrap_or("it was stopped");
-    Failure::new(FailureKind::Failed, what, cause, hint)
+    Failure::new(FailureKind::Failed, operation, cause, hint)
 }
 
 /// Returns the result of the command.
-pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> Outcome {
+pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> EngineResult {
     let (name, count) = (&subject.name, status.difference_count);
     if status.phase != VerifyPhase::Done {
         let action = if status.repair { "repair" } else { "verify" };
@@ -199,11 +198,11 @@ pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> Outcom
                 "check the data and the disks before you remove the overwritten version, which `understudy kept {name}` lists"
             ),
         ),
-        Some(left) => (
-            format!("{left} of {count} differences remain after the repair from {source}"),
+        Some(remaining) => (
+            format!("{remaining} of {count} differences remain after the repair from {source}"),
             "check the logs and the disks of both nodes".to_owned(),
         ),
     };
-    let what = format!("the copies of {name} differed");
-    Err(Failure::new(FailureKind::Differs, what, cause, hint))
+    let operation = format!("the copies of {name} differed");
+    Err(Failure::new(FailureKind::Differs, operation, cause, hint))
 }

@@ -14,8 +14,8 @@ use crate::engine::api::{
 use crate::model::ModuleStatus;
 use crate::replica::Replica;
 use crate::{node, output, render};
-use cluster::api::{self, Forwarded, Ordered, ToEngine};
-use fsrepl::node::options::Outcome;
+use cluster::api::{self, CommandResponse, EngineRequest, EngineResponse};
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use fsrepl::verify::Side;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -41,7 +41,7 @@ pub fn run(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
     let name = replica.name();
     if args.stop {
         let VerifyStopped { stopped, .. } =
-            replica.ask(Request::VerifyStop {}, REQUEST_TIMEOUT, global)?;
+            replica.send_request(Request::VerifyStop {}, REQUEST_TIMEOUT, global)?;
         if global.json {
             output::object(&json!({ "name": name, "stopped": stopped }));
         }
@@ -79,7 +79,7 @@ pub fn full_resync(
         return Ok(Vec::new());
     }
     let started = Instant::now();
-    let what = format!("the full resync of {} did not complete", subject.name);
+    let operation = format!("the full resync of {} did not complete", subject.name);
     let mut declines = Declines::default();
     let mut status = primary.wait(|| {
         declines.check(&subject.name, &primary.request(Request::Status {})?)?;
@@ -90,7 +90,7 @@ pub fn full_resync(
             "the timeout expired",
             "it continues; see `understudy status`",
         );
-        Err(Failure::new(FailureKind::TimedOut, &what, cause, hint))
+        Err(Failure::new(FailureKind::TimedOut, &operation, cause, hint))
     })?;
     name_nodes(&mut status, &subject, Side::Primary);
     if !global.json {
@@ -98,7 +98,7 @@ pub fn full_resync(
     }
     match status.phase {
         VerifyPhase::Done => Ok(status.conflict_copies),
-        _ => Err(messages::incomplete(what, &status)),
+        _ => Err(messages::incomplete(operation, &status)),
     }
 }
 
@@ -106,13 +106,13 @@ pub fn full_resync(
 fn describe(name: &str, directory: Option<&str>, global: &Global) -> Result<Subject, Failure> {
     let cluster = match node::status(global, Some(name)) {
         Ok(cluster) => Some(cluster),
-        Err(err) if node::is_away(&err) => None,
+        Err(err) if node::is_daemon_down(&err) => None,
         Err(err) => return Err(err),
     };
     let module = cluster.as_ref().and_then(|cluster| cluster.module(name));
     let nodes = |module: &ModuleStatus| {
-        let primary = &module.leader()?.node;
-        Some([primary.clone(), module.other(primary)?.node.clone()])
+        let primary = &module.primary()?.node;
+        Some([primary.clone(), module.other_node(primary)?.node.clone()])
     };
     Ok(Subject {
         name: name.to_owned(),
@@ -127,8 +127,8 @@ fn choose_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, Failure> 
     let Some(source) = args.source.as_deref() else {
         return Ok(Side::Primary);
     };
-    let what = format!("cannot repair {} from {source}", subject.name);
-    let fail = |kind, cause: &str, hint: &str| Err(Failure::new(kind, &what, cause, hint));
+    let operation = format!("cannot repair {} from {source}", subject.name);
+    let fail = |kind, cause: &str, hint: &str| Err(Failure::new(kind, &operation, cause, hint));
     if subject.is_module && subject.nodes.is_none() {
         let hint = "start it, and wait until both nodes are in sync";
         return fail(FailureKind::Refused, "the module has no primary", hint);
@@ -183,30 +183,32 @@ impl<'a> Primary<'a> {
             replica,
             subject,
             node: subject.node(side),
-            is_local: side == Side::Primary && matches!(replica, Replica::Here(_)),
+            is_local: side == Side::Primary && matches!(replica, Replica::Local(_)),
             global,
         }
     }
 
     fn request<A: DeserializeOwned>(&self, request: Request) -> Result<A, Failure> {
         if self.is_local {
-            return self.replica.ask(request, REQUEST_TIMEOUT, self.global);
+            return self
+                .replica
+                .send_request(request, REQUEST_TIMEOUT, self.global);
         }
-        let request = api::Request::Engine(ToEngine {
+        let request = api::Request::Engine(EngineRequest {
             module: self.subject.name.clone(),
             node: self.node.map(str::to_owned),
             directory: self.subject.directory.clone(),
             request,
         });
-        node::ask(self.global, &request, REQUEST_TIMEOUT)
-            .map(|response: Forwarded<A>| response.answer)
+        node::call(self.global, &request, REQUEST_TIMEOUT)
+            .map(|response: EngineResponse<A>| response.answer)
     }
 
     /// Shows the progress of the running verify until it completes or `on_poll` fails.
-    fn wait(&self, mut on_poll: impl FnMut() -> Outcome) -> Result<VerifyStatus, Failure> {
+    fn wait(&self, mut on_poll: impl FnMut() -> EngineResult) -> Result<VerifyStatus, Failure> {
         let bar = std::io::stderr().is_terminal().then(progress_bar);
         loop {
-            let status: VerifyStatus = self.request(Request::VerifyLook {})?;
+            let status: VerifyStatus = self.request(Request::VerifyPoll {})?;
             if !status.running {
                 bar.inspect(ProgressBar::finish_and_clear);
                 return Ok(status);
@@ -214,7 +216,7 @@ impl<'a> Primary<'a> {
             if let Some(bar) = &bar {
                 bar.set_length(status.objects_total);
                 bar.set_position(status.objects_done);
-                bar.set_message(render::verifying(&status));
+                bar.set_message(render::verify_progress(&status));
             }
             on_poll()?;
             std::thread::sleep(POLL_INTERVAL);
@@ -260,7 +262,7 @@ impl Verification<'_> {
             self.print_json(&status);
             return Ok(ExitCode::SUCCESS);
         }
-        self.print(&render::verified(&status));
+        self.print(&render::verify_report(&status));
         self.print(&messages::conflict_copies(&self.subject, &status));
         let has_differences = status.phase == VerifyPhase::Done && status.difference_count > 0;
         if has_differences && !args.repair {
@@ -276,7 +278,7 @@ impl Verification<'_> {
         match messages::outcome(&self.subject, self.source, &status) {
             Ok(()) => Ok(ExitCode::SUCCESS),
             Err(found) if found.kind == FailureKind::Differs && status.left_count == Some(0) => {
-                self.print(&format!("{}\nNext, {}.\n", found.why, found.cure));
+                self.print(&format!("{}\nNext, {}.\n", found.reason, found.hint));
                 Ok(ExitCode::from(found.kind.exit_code()))
             }
             Err(failure) => Err(failure),
@@ -351,23 +353,23 @@ impl Verification<'_> {
     }
 
     /// Requests a swap from the node that was the primary, which refuses if it no longer is.
-    fn request_swap(&self, dry_run: bool) -> Outcome {
-        let request = api::Request::Swap(api::Order {
+    fn request_swap(&self, dry_run: bool) -> EngineResult {
+        let request = api::Request::Swap(api::ModuleCommand {
             module: self.subject.name.clone(),
             node: self.subject.node(Side::Primary).map(str::to_owned),
             dry_run,
-            ..api::Order::default()
+            ..api::ModuleCommand::default()
         });
-        node::ask::<Ordered>(self.global, &request, node::ANSWER).map(drop)
+        node::call::<CommandResponse>(self.global, &request, node::REQUEST_TIMEOUT).map(drop)
     }
 
     /// Makes the source the primary and waits until the pair is in sync.
-    fn swap(&self) -> Outcome {
+    fn swap(&self) -> EngineResult {
         let (name, source) = (&self.subject.name, self.subject.source(Side::Secondary));
         let fail = |kind, cause: &str| {
-            let what = format!("cannot repair {name} from {source}");
+            let operation = format!("cannot repair {name} from {source}");
             let hint = format!("see `understudy status {name}`, then run this command again");
-            Err(Failure::new(kind, what, cause, hint))
+            Err(Failure::new(kind, operation, cause, hint))
         };
         if self.interrupted.load(SeqCst) {
             return fail(FailureKind::Failed, "interrupted before the swap");
@@ -375,19 +377,19 @@ impl Verification<'_> {
         self.print(&format!("swapping, so that {source} becomes the primary\n"));
         self.request_swap(false)?;
         let deadline = Instant::now() + SWAP_TIMEOUT;
-        let mut has_led = false;
+        let mut was_primary = false;
         loop {
             // The daemon may be restarted meanwhile; the swap continues.
             let module = node::module(self.global, name).ok();
-            match module.as_ref().and_then(ModuleStatus::leader) {
-                Some(leader) if leader.node != source && has_led => {
+            match module.as_ref().and_then(ModuleStatus::primary) {
+                Some(primary) if primary.node != source && was_primary => {
                     let cause = "the module returned to the previous primary, because of \
                                  `failback` or because the application failed";
                     return fail(FailureKind::Failed, cause);
                 }
-                Some(leader) if leader.node != source => {}
-                Some(leader) if leader.state == "PRIM" => return Ok(()),
-                Some(_) => has_led = true,
+                Some(primary) if primary.node != source => {}
+                Some(primary) if primary.state == "PRIM" => return Ok(()),
+                Some(_) => was_primary = true,
                 None => {}
             }
             if self.interrupted.load(SeqCst) {
@@ -418,7 +420,7 @@ impl Verification<'_> {
         if status.difference_count > 0 {
             value["correct_copy"] = json!("unknown");
             let outcome = messages::outcome(&self.subject, self.source, status);
-            value["hint"] = json!(outcome.err().map(|failure| failure.cure));
+            value["hint"] = json!(outcome.err().map(|failure| failure.hint));
         }
         output::object(&value);
     }

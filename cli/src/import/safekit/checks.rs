@@ -1,24 +1,25 @@
-//! `<errd>` and `<check>`: what is looked at, and what a failure asks for.
+//! Converts `<errd>` and `<check>` to checks and their failure policies.
 
 use super::reader::{Attributes, Reader, elements};
-use super::vip::ip;
-use crate::import::draft::{Check, Draft, written};
+use super::vip::parse_ip;
+use crate::import::draft::{Check, Draft, format_duration};
 use roxmltree::Node;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// How often SafeKit looks, and how long it waits, where only one of both is said.
-const INTERVAL: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// SafeKit's default interval and timeout, used when only one of them is set.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a failure asks for; none, and a note: something that is not here. `fallback`: what SafeKit does unless it is said.
-fn action(
+/// Converts the `action` attribute to a failure policy. An unsupported action adds a note and
+/// becomes `log`. `fallback` is SafeKit's default.
+fn read_failure_policy(
     reader: &mut Reader<'_>,
-    has: &mut Attributes,
+    attrs: &mut Attributes,
     fallback: &str,
-    about: &str,
+    element: &str,
 ) -> &'static str {
-    match has.take("action").as_deref().unwrap_or(fallback) {
+    match attrs.take("action").as_deref().unwrap_or(fallback) {
         "restart" => "restart",
         "stopstart" => "failover",
         "stop" => "stop",
@@ -26,92 +27,102 @@ fn action(
         "noaction" => "log",
         other => {
             let text = format!(
-                "action=\"{other}\" calls a script of its own: here a failure is only logged. Set `on_failure`"
+                "action=\"{other}\" calls a custom script, which is not supported, so a failure is only logged. Set `on_failure`"
             );
-            reader.notes.todo(has.line, about, text);
+            reader.notes.todo(attrs.line, element, text);
             "log"
         }
     }
 }
 
-/// Whether it was looked at where the application runs, or before it starts; anything else is told.
-fn looks(reader: &mut Reader<'_>, when: Option<String>, line: u32, about: &str) -> bool {
+/// Returns true if the check ran where the application runs, or before its start. Otherwise adds a
+/// note.
+fn applies_to_serving_node(
+    reader: &mut Reader<'_>,
+    when: Option<String>,
+    line: u32,
+    element: &str,
+) -> bool {
     match when.as_deref() {
         None | Some("prim" | "both" | "pre") => true,
         Some(other) => {
             let text = format!(
-                "it belonged to `{other}`: here only the node that serves is looked at, and nothing was made of it"
+                "it belonged to `{other}` and was not imported, because checks run only on the serving node"
             );
-            reader.notes.todo(line, about, text);
+            reader.notes.todo(line, element, text);
             false
         }
     }
 }
 
-pub(super) fn processes<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut has = reader.open(node);
-    let poll = reader.time(&mut has, "polltimer", "s");
-    reader.close(has);
+pub(super) fn read_errd<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.open(node);
+    let poll = reader.take_duration(&mut attrs, "polltimer", "s");
+    reader.close(attrs);
     for child in elements(node) {
         if child.tag_name().name() == "proc" {
-            process(reader, child, draft, poll);
+            read_process(reader, child, draft, poll);
         } else {
-            reader.unknown(child);
+            reader.note_unknown(child);
         }
     }
 }
 
-fn process<'a>(
+fn read_process<'a>(
     reader: &mut Reader<'a>,
     node: Node<'a, 'a>,
     draft: &mut Draft,
     poll: Option<Duration>,
 ) {
-    let about = "<proc>";
-    let mut has = reader.open(node);
-    let (line, name) = (has.line, has.take("name").unwrap_or_default());
-    let (class, service) = (has.take("class"), has.is("service", "yes"));
-    let on_failure = action(reader, &mut has, "stopstart", about);
-    let least = reader.number::<i32>(&mut has, "atleast").unwrap_or(1);
-    let after = reader.number::<u32>(&mut has, "start_after").unwrap_or(0);
-    let chosen: Vec<String> = ["nameregex", "argregex"]
+    let element = "<proc>";
+    let mut attrs = reader.open(node);
+    let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
+    let (class, service) = (attrs.take("class"), attrs.take_equals("service", "yes"));
+    let on_failure = read_failure_policy(reader, &mut attrs, "stopstart", element);
+    let min_count = reader
+        .take_number::<i32>(&mut attrs, "atleast")
+        .unwrap_or(1);
+    let after = reader
+        .take_number::<u32>(&mut attrs, "start_after")
+        .unwrap_or(0);
+    let selectors: Vec<String> = ["nameregex", "argregex"]
         .iter()
-        .filter_map(|name| has.take(name))
+        .filter_map(|name| attrs.take(name))
         .collect();
-    let most = reader.number::<i32>(&mut has, "atmax").unwrap_or(-1);
-    reader.replaced(
-        &mut has,
+    let max_count = reader.take_number::<i32>(&mut attrs, "atmax").unwrap_or(-1);
+    reader.note_replaced(
+        &mut attrs,
         &["restart_services"],
-        "a restart here is one of the whole application",
+        "a restart always applies to the whole application",
     );
-    reader.close(has);
-    if !looks(reader, class, line, about) {
+    reader.close(attrs);
+    if !applies_to_serving_node(reader, class, line, element) {
         return;
     }
-    if most >= 0 {
+    if max_count >= 0 {
         reader.notes.todo(
             line,
-            about,
-            format!("{name}: that there are not more than {most} is not looked at here"),
+            element,
+            format!("{name}: the maximum of {max_count} processes is not checked"),
         );
     }
-    if least < 1 {
+    if min_count < 1 {
         return;
     }
-    if !chosen.is_empty() {
+    if !selectors.is_empty() {
         let text = format!(
-            "{name}: processes are not chosen by `{}` here: add a check of kind `script` that does",
-            chosen.join("` and `")
+            "{name}: processes cannot be selected by `{}`: add a check of kind `script` that does this",
+            selectors.join("` and `")
         );
-        return reader.notes.todo(line, about, text);
+        return reader.notes.todo(line, element, text);
     }
     let grace = poll
         .unwrap_or(Duration::from_secs(30))
         .saturating_mul(after.saturating_sub(1));
     let mut check = Check {
         name: name.clone(),
-        interval: poll.map(written),
-        grace: (!grace.is_zero()).then(|| written(grace)),
+        interval: poll.map(format_duration),
+        grace: (!grace.is_zero()).then(|| format_duration(grace)),
         on_failure,
         ..Check::default()
     };
@@ -126,85 +137,84 @@ fn process<'a>(
         );
     } else {
         (check.kind, check.process) = ("process", Some(name));
-        check.count = u32::try_from(least).ok().filter(|count| *count > 1);
+        check.count = u32::try_from(min_count).ok().filter(|count| *count > 1);
     }
-    draft.check(check);
+    draft.add_check(check);
 }
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     for child in elements(node) {
         let name = child.tag_name().name();
-        let about = format!("<{name}>");
+        let element = format!("<{name}>");
         let line = reader.line(child);
         match name {
-            "tcp" | "ping" => reached(reader, child, draft),
-            "custom" => custom(reader, child),
-            "intf" | "ip" => local(reader, child, draft),
-            "module" => other_module(reader, child),
+            "tcp" | "ping" => read_network_check(reader, child, draft),
+            "custom" => note_custom(reader, child),
+            "intf" | "ip" => note_local_check(reader, child, draft),
+            "module" => note_module_check(reader, child),
             "splitbrain" => {
-                let text = "who decides between isolated nodes is said once for the cluster: `understudy invite --witness` brings a witness, which \
-                            remembers whom it let go on. A router that is only pinged is [quorum] kind = \"tiebreaker\" in cluster.toml";
-                reader.notes.todo(line, about, text);
+                let text = "the quorum is configured for the whole cluster: `understudy invite --witness` adds a witness, which records which node it allowed to continue. To only ping a router, set [quorum] kind = \"tiebreaker\" in cluster.toml";
+                reader.notes.todo(line, element, text);
             }
-            _ => reader.unknown(child),
+            _ => reader.note_unknown(child),
         }
     }
 }
 
-/// `<tcp>` and `<ping>`.
-fn reached<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+/// Converts `<tcp>` and `<ping>`.
+fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let kind = if node.tag_name().name() == "tcp" {
         "tcp"
     } else {
         "ping"
     };
-    let about = format!("<{kind}>");
-    let mut has = reader.open(node);
+    let element = format!("<{kind}>");
+    let mut attrs = reader.open(node);
     let (line, name, when) = (
-        has.line,
-        has.take("ident").unwrap_or_default(),
-        has.take("when"),
+        attrs.line,
+        attrs.take("ident").unwrap_or_default(),
+        attrs.take("when"),
     );
     let fallback = if kind == "ping" || when.as_deref() == Some("pre") {
         "wait"
     } else {
         "restart"
     };
-    let on_failure = action(reader, &mut has, fallback, &about);
-    reader.close(has);
-    if !looks(reader, when, line, &about) {
+    let on_failure = read_failure_policy(reader, &mut attrs, fallback, &element);
+    reader.close(attrs);
+    if !applies_to_serving_node(reader, when, line, &element) {
         return;
     }
     for to in elements(node) {
         if to.tag_name().name() != "to" {
-            reader.unknown(to);
+            reader.note_unknown(to);
             continue;
         }
-        let mut has = reader.open(to);
-        let given = has.take("addr").unwrap_or_default();
+        let mut attrs = reader.open(to);
+        let given = attrs.take("addr").unwrap_or_default();
         let port = if kind == "tcp" {
-            reader.number::<u16>(&mut has, "port")
+            reader.take_number::<u16>(&mut attrs, "port")
         } else {
             Some(0)
         };
         let (interval, timeout) = (
-            reader.time(&mut has, "interval", "s"),
-            reader.time(&mut has, "timeout", "s"),
+            reader.take_duration(&mut attrs, "interval", "s"),
+            reader.take_duration(&mut attrs, "timeout", "s"),
         );
-        reader.close(has);
+        reader.close(attrs);
         let host = if given == "localhost" {
             Some(IpAddr::V4(Ipv4Addr::LOCALHOST))
         } else {
-            ip(&given)
+            parse_ip(&given)
         };
         let address = match (host, port) {
             (Some(host), Some(0)) if kind == "ping" => host.to_string(),
             (Some(host), Some(port)) if port > 0 => SocketAddr::new(host, port).to_string(),
             _ => {
                 let text = format!(
-                    "{name}: `{given}` is no IP address with a port, and names are not looked up: add [[check]] kind = \"{kind}\" with `address`"
+                    "{name}: `{given}` is not an IP address with a port, and host names are not resolved: add [[check]] kind = \"{kind}\" with `address`"
                 );
-                reader.notes.todo(line, about.as_str(), text);
+                reader.notes.todo(line, element.as_str(), text);
                 continue;
             }
         };
@@ -216,49 +226,51 @@ fn reached<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
             ..Check::default()
         };
         if interval.is_some() || timeout.is_some() {
-            let interval = interval.unwrap_or(INTERVAL);
-            check.interval = Some(written(interval));
-            // A check ends here before the next one begins.
-            check.timeout = Some(written(timeout.unwrap_or(TIMEOUT).min(interval)));
+            let interval = interval.unwrap_or(DEFAULT_INTERVAL);
+            check.interval = Some(format_duration(interval));
+            // A check must finish before its next run.
+            check.timeout = Some(format_duration(
+                timeout.unwrap_or(DEFAULT_TIMEOUT).min(interval),
+            ));
         }
-        draft.check(check);
+        draft.add_check(check);
     }
 }
 
-/// `<custom>`: a program that never ends and tells SafeKit what it finds; a script is called for each look here.
-fn custom<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
-    let mut has = reader.open(node);
-    let (line, program) = (has.line, has.take("exec").unwrap_or_default());
-    let arguments = has
+/// Adds a note for `<custom>`. It names a long-running program that reports to SafeKit, whereas a
+/// check script is called for each run.
+fn note_custom<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
+    let mut attrs = reader.open(node);
+    let (line, program) = (attrs.line, attrs.take("exec").unwrap_or_default());
+    let arguments = attrs
         .take("arg")
-        .map(|arguments| format!(" (it got `{arguments}`)"))
+        .map(|arguments| format!(" (its arguments were `{arguments}`)"))
         .unwrap_or_default();
-    has.built_in(&["ident", "when"]);
-    let on_failure = action(reader, &mut has, "noaction", "<custom>");
-    reader.close(has);
+    attrs.ignore(&["ident", "when"]);
+    let on_failure = read_failure_policy(reader, &mut attrs, "noaction", "<custom>");
+    reader.close(attrs);
     let text = format!(
-        "bin/{program} runs for ever and tells SafeKit what it finds. Here a script looks once, and ends with code 0 if all is well: write one{arguments}, \
-         then add [[check]] with kind = \"script\", script = \"…\", on_failure = \"{on_failure}\""
+        "bin/{program} runs continuously and reports to SafeKit. A check script instead runs once and exits with 0 on success: write one{arguments}, then add [[check]] with kind = \"script\", script = \"…\", on_failure = \"{on_failure}\""
     );
     reader.notes.todo(line, "<custom>", text);
 }
 
-/// `<intf>` and `<ip>`: an address of this node, and what carries it.
-fn local<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Draft) {
+/// Adds notes for `<intf>` and `<ip>`, which check a local address and its interface.
+fn note_local_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Draft) {
     let name = node.tag_name().name();
-    let mut has = reader.open(node);
-    has.built_in(&["ident", "when"]);
-    let line = has.line;
-    reader.close(has);
+    let mut attrs = reader.open(node);
+    attrs.ignore(&["ident", "when"]);
+    let line = attrs.line;
+    reader.close(attrs);
     for to in elements(node) {
-        let mut has = reader.open(to);
-        let address = has
+        let mut attrs = reader.open(to);
+        let address = attrs
             .take("addr")
-            .or_else(|| has.take("local_addr"))
+            .or_else(|| attrs.take("local_addr"))
             .unwrap_or_default();
-        has.built_in(&["interval"]);
-        reader.close(has);
-        // The module's own are watched in any case.
+        attrs.ignore(&["interval"]);
+        reader.close(attrs);
+        // The module's own virtual addresses are always monitored.
         if draft
             .virtual_ip
             .iter()
@@ -267,29 +279,28 @@ fn local<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Draft) {
             continue;
         }
         let text = format!(
-            "add [[check]] with kind = \"interface\", interface = the one that has {address}, on_failure = \"wait\""
+            "add [[check]] with kind = \"interface\", interface set to the one that has {address}, and on_failure = \"wait\""
         );
         reader.notes.todo(line, format!("<{name}>"), text);
     }
 }
 
-/// `<module>`: on this server, or anywhere.
-fn other_module<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
-    let mut has = reader.open(node);
-    let (line, name) = (has.line, has.take("name").unwrap_or_default());
-    has.built_in(&["ident"]);
-    reader.close(has);
-    let far: Vec<&str> = elements(node)
+/// Adds a note for `<module>`, which checks a module on this or another server.
+fn note_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
+    let mut attrs = reader.open(node);
+    let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
+    attrs.ignore(&["ident"]);
+    reader.close(attrs);
+    let remote_addresses: Vec<&str> = elements(node)
         .filter_map(|to| to.attribute("addr"))
         .filter(|address| *address != "127.0.0.1")
         .collect();
-    let text = match far.first() {
+    let text = match remote_addresses.first() {
         None => format!(
-            "when {name} has been imported as well: add depends_on = [\"{name}\"], and [[check]] with kind = \"module\", module = \"{name}\", on_failure = \"wait\""
+            "after importing {name} too, add depends_on = [\"{name}\"], and [[check]] with kind = \"module\", module = \"{name}\", on_failure = \"wait\""
         ),
         Some(address) => format!(
-            "it waits for {name} at {address}: when that runs with understudy, add [[check]] with kind = \"http\", \
-             url = \"http://{address}:7480/health/{name}\", on_failure = \"wait\""
+            "it waits for {name} at {address}: once that module runs under understudy, add [[check]] with kind = \"http\", url = \"http://{address}:7480/health/{name}\", on_failure = \"wait\""
         ),
     };
     reader.notes.todo(line, "<module>", text);

@@ -1,129 +1,140 @@
-//! A module of SafeKit: `conf/userconfig.xml` and the scripts in `bin/`. Elements and attributes are those of the public guide for version 8.2.
+//! Imports a SafeKit module: `conf/userconfig.xml` and the scripts in `bin/`. The elements and
+//! attributes are those of the public guide for version 8.2.
 
 mod checks;
 mod reader;
 mod vip;
 
-use super::draft::{Application, Draft, Replicate, written};
-use super::{Import, Note, Site, refused};
-use crate::import::{Notes, file};
+use super::draft::{Application, Draft, Replicate, format_duration};
+use super::{Import, ImportContext, Note, import_error};
+use crate::import::{Notes, rendered_file};
 use cluster::config::ModuleKind;
-use cluster::templates::Rendered;
+use cluster::templates::RenderedFile;
 use fsrepl::report::Failure;
 use reader::{Attributes, Reader, elements, parse};
 use roxmltree::Node;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use vip::ip;
+use vip::parse_ip;
 
-/// What SafeKit gives a stop script, and more than it asks of a start script, which it never ends.
-const SCRIPT: Duration = Duration::from_secs(300);
+/// SafeKit's timeout for a stop script. It is also used for the start script, which SafeKit never
+/// times out.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The module that `text`, a userconfig.xml, describes. `scripts`: its `bin/`; none: it is not there. `notes`: what was said of
-/// other files.
+/// Converts `text`, a userconfig.xml, to a module. `scripts` is the content of its `bin/`, or
+/// `None` if that is missing. `notes` are the notes about other files.
 ///
 /// # Errors
-/// It is no such file, or the cluster has no nodes for such a module.
-pub fn module(
+/// Fails if the file is invalid, or if the cluster lacks the nodes for this kind of module.
+pub fn import_module(
     file: &str,
     text: &str,
-    scripts: Option<Vec<Rendered>>,
+    scripts: Option<Vec<RenderedFile>>,
     mut notes: Vec<Note>,
-    site: &Site,
+    site: &ImportContext,
 ) -> Result<Import, Failure> {
     let document = parse(file, text, "safe")?;
     let mut reader = Reader::new(file, &document);
     let mut services = Vec::new();
     for child in elements(document.root_element()) {
         match child.tag_name().name() {
-            "macro" => reader.define(child),
+            "macro" => reader.define_macro(child),
             "service" => services.push(child),
-            _ => reader.unknown(child),
+            _ => reader.note_unknown(child),
         }
     }
     let &[service] = services.as_slice() else {
-        return Err(refused(
-            format!("{file} has {} <service>, not one", services.len()),
-            "name the userconfig.xml of one module",
+        return Err(import_error(
+            format!(
+                "{file} has {} <service> elements instead of one",
+                services.len()
+            ),
+            "specify the userconfig.xml of one module",
         ));
     };
-    let mut draft = self::service(&mut reader, service, site)?;
+    let mut draft = self::read_service(&mut reader, service, site)?;
     for directory in &site.directories {
-        draft.replicate(Replicate {
+        draft.add_directory(Replicate {
             directory: directory.clone(),
             ..Default::default()
         });
     }
     let line = reader.line(service);
     if draft.kind == ModuleKind::Mirror && draft.replicate.is_empty() {
-        let why = "it replicates nothing, and a mirror here has a directory at least: import it again with `--directory DIR`. An empty one does";
-        reader.notes.todo(line, "<service>", why);
+        let note = "it replicates nothing, but a mirror needs at least one directory: import it again with `--directory DIR`. An empty directory is enough";
+        reader.notes.todo(line, "<service>", note);
     }
-    draft.soften();
+    draft.adapt_failure_actions();
     let files = match draft.application {
-        Some(_) => files(scripts, draft.kind, &mut notes),
+        Some(_) => convert_scripts(scripts, draft.kind, &mut notes),
         None => Vec::new(),
     };
-    notes.splice(0..0, reader.notes.all);
+    notes.splice(0..0, reader.notes.notes);
     Ok(Import::new(None, &draft, files, notes))
 }
 
-fn service<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, site: &Site) -> Result<Draft, Failure> {
-    let mut has = reader.open(node);
-    let mode = has.take("mode").unwrap_or_default();
+fn read_service<'a>(
+    reader: &mut Reader<'a>,
+    node: Node<'a, 'a>,
+    site: &ImportContext,
+) -> Result<Draft, Failure> {
+    let mut attrs = reader.open(node);
+    let mode = attrs.take("mode").unwrap_or_default();
     let kind = match mode.as_str() {
         "mirror" => ModuleKind::Mirror,
         "farm" => ModuleKind::Farm,
         "light" => ModuleKind::Service,
         _ => {
-            return Err(refused(
-                format!("<service mode=\"{mode}\"> is no kind of module"),
-                "SafeKit knows mirror, farm and light",
+            return Err(import_error(
+                format!("<service mode=\"{mode}\"> has an unknown mode"),
+                "the SafeKit modes are mirror, farm and light",
             ));
         }
     };
-    let mut draft = Draft::new(kind, site.nodes(kind)?);
+    let mut draft = Draft::new(kind, site.select_nodes(kind)?);
     if site.nodes.is_empty() {
         let names = draft.nodes.join(", ");
-        reader.notes.todo(0, "nodes", format!("there is no cluster.toml yet: {names} stand for its nodes. `understudy init` makes one"));
+        reader.notes.todo(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it with `understudy init`"));
     }
-    if has.is("boot", "off") {
+    if attrs.take_equals("boot", "off") {
         draft.boot = "off";
     }
-    reader.replaced(
-        &mut has,
+    reader.note_replaced(
+        &mut attrs,
         &["boot_delay"],
-        "there is no delay; `depends_on` lets a module wait for another one",
+        "there is no start delay; use `depends_on` to wait for another module",
     );
-    reader.replaced(
-        &mut has,
+    reader.note_replaced(
+        &mut attrs,
         &["automatic_reboot"],
-        "understudy never restarts the machine",
+        "understudy never reboots the machine",
     );
-    primary(reader, &mut has, &mut draft);
+    read_primary_settings(reader, &mut attrs, &mut draft);
     let (max_restarts, restart_window) = (
-        reader.number(&mut has, "maxloop"),
-        reader.time(&mut has, "loop_interval", "h").map(written),
+        reader.take_number(&mut attrs, "maxloop"),
+        reader
+            .take_duration(&mut attrs, "loop_interval", "h")
+            .map(format_duration),
     );
-    reader.close(has);
+    reader.close(attrs);
     for child in elements(node) {
         match child.tag_name().name() {
-            "heart" => networks(reader, child, "heartbeat"),
-            "farm" => networks(reader, child, "lan"),
+            "heart" => read_networks(reader, child, "heartbeat"),
+            "farm" => read_networks(reader, child, "lan"),
             "vip" => vip::read(reader, child, &mut draft, site),
-            "rfs" => read(reader, child, &mut draft),
-            "user" => user(reader, child, &mut draft),
-            "errd" => checks::processes(reader, child, &mut draft),
+            "rfs" => read_rfs(reader, child, &mut draft),
+            "user" => read_user(reader, child, &mut draft),
+            "errd" => checks::read_errd(reader, child, &mut draft),
             "check" => checks::read(reader, child, &mut draft),
             "failover" => {
-                let text = "its rules are not taken over: what a failing check asks for is in its `on_failure`. Write there what the rules said";
+                let text = "its rules were not imported: express them with the `on_failure` setting of each check";
                 reader.notes.todo(reader.line(child), "<failover>", text);
             }
             "vhost" => {
-                let text = "there is no virtual host name: where the application writes the host's name into its files, set it in `start`";
+                let text = "virtual host names are not supported: if the application writes the host name into its files, set it in `start`";
                 reader.notes.todo(reader.line(child), "<vhost>", text);
             }
-            _ => reader.unknown(child),
+            _ => reader.note_unknown(child),
         }
     }
     if let Some(application) = &mut draft.application {
@@ -132,41 +143,42 @@ fn service<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, site: &Site) -> Resu
     Ok(draft)
 }
 
-/// Who leads.
-fn primary(reader: &mut Reader<'_>, has: &mut Attributes, draft: &mut Draft) {
-    let (line, about) = (has.line, "<service>");
-    if has.is("failover", "off") {
+/// Reads the settings that select the primary.
+fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft: &mut Draft) {
+    let (line, element) = (attrs.line, "<service>");
+    if attrs.take_equals("failover", "off") {
         reader.notes.todo(
             line,
-            about,
-            "failover=\"off\" is an order here: `understudy failover off MODULE` once it runs",
+            element,
+            "failover=\"off\" corresponds to a command: run `understudy failover off MODULE` once the module is running",
         );
     }
-    match has.take("defaultprim").as_deref() {
+    match attrs.take("defaultprim").as_deref() {
         None | Some("alone") => {}
-        Some("lastprim") => reader.notes.say(
+        Some("lastprim") => reader.notes.info(
             line,
-            about,
-            "defaultprim=\"lastprim\": who leads goes on leading; `understudy swap` changes it",
+            element,
+            "defaultprim=\"lastprim\": the last primary stays primary; use `understudy swap` to change it",
         ),
         Some(node) if draft.nodes.iter().any(|name| name == node) => {
             (draft.preferred_node, draft.failback) = (Some(node.to_owned()), Some(true));
         }
         Some(node) => {
             let text = format!(
-                "defaultprim=\"{node}\" is no node of this module: set preferred_node, and failback = true"
+                "defaultprim=\"{node}\" is not a node of this module: set preferred_node, and failback = true"
             );
-            reader.notes.todo(line, about, text);
+            reader.notes.todo(line, element, text);
         }
     }
 }
 
-/// `<heart>` and `<farm>`: the cluster's networks carry both here.
-fn networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
-    let mut has = reader.open(node);
-    let times = "how soon a server is missed is said once, for the whole cluster: `profile` in cluster.toml";
-    reader.replaced(
-        &mut has,
+/// Reads `<heart>` or `<farm>`. The cluster's networks replace both.
+fn read_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
+    let mut attrs = reader.open(node);
+    let timing_note =
+        "failure detection timings are set for the whole cluster, with `profile` in cluster.toml";
+    reader.note_replaced(
+        &mut attrs,
         &[
             "port",
             "pulse",
@@ -175,104 +187,104 @@ fn networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
             "mlost_count",
             "slost_count",
         ],
-        times,
+        timing_note,
     );
-    reader.close(has);
+    reader.close(attrs);
     for child in elements(node) {
         if child.tag_name().name() != network {
-            reader.unknown(child);
+            reader.note_unknown(child);
             continue;
         }
-        let mut has = reader.open(child);
-        let name = has.take("name").unwrap_or_default();
-        if has.is("ident", "flow") {
+        let mut attrs = reader.open(child);
+        let name = attrs.take("name").unwrap_or_default();
+        if attrs.take_equals("ident", "flow") {
             let text = format!(
-                "replication went over the network {name} alone: give the addresses of the others `roles = [\"heartbeat\"]` in cluster.toml"
+                "replication used only the network {name}: set `roles = [\"heartbeat\"]` on the addresses of the other networks in cluster.toml"
             );
-            reader.notes.todo(has.line, format!("<{network}>"), text);
+            reader.notes.todo(attrs.line, format!("<{network}>"), text);
         }
-        reader.replaced(&mut has, &["pulse", "timeout"], times);
-        reader.close(has);
-        // Before version 7.2 addresses stood here.
-        reader.all_unknown(child);
+        reader.note_replaced(&mut attrs, &["pulse", "timeout"], timing_note);
+        reader.close(attrs);
+        // Before version 7.2, the addresses were listed here.
+        reader.note_children_unknown(child);
     }
 }
 
-/// `<user>`: without it no script is called.
-fn user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut has = reader.open(node);
+/// Reads `<user>`, without which SafeKit calls no scripts.
+fn read_user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.open(node);
     let stop = reader
-        .time(&mut has, "nicestoptimeout", "s")
-        .unwrap_or(SCRIPT);
-    reader.replaced(
-        &mut has,
+        .take_duration(&mut attrs, "nicestoptimeout", "s")
+        .unwrap_or(SCRIPT_TIMEOUT);
+    reader.note_replaced(
+        &mut attrs,
         &["forcestoptimeout"],
-        "what outlives a forced stop is killed soon",
+        "processes that survive a forced stop are killed shortly afterwards",
     );
-    has.built_in(&["logging", "userlogsize"]);
-    reader.close(has);
+    attrs.ignore(&["logging", "userlogsize"]);
+    reader.close(attrs);
     draft.application = Some(Application {
         start: "start",
         stop: "stop",
-        start_timeout: Some(written(SCRIPT)),
-        stop_timeout: Some(written(stop)),
+        start_timeout: Some(format_duration(SCRIPT_TIMEOUT)),
+        stop_timeout: Some(format_duration(stop)),
         ..Default::default()
     });
     for child in elements(node) {
         if child.tag_name().name() != "var" {
-            reader.unknown(child);
+            reader.note_unknown(child);
             continue;
         }
-        let mut has = reader.open(child);
+        let mut attrs = reader.open(child);
         let (name, value) = (
-            has.take("name").unwrap_or_default(),
-            has.take("value").unwrap_or_default(),
+            attrs.take("name").unwrap_or_default(),
+            attrs.take("value").unwrap_or_default(),
         );
         let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
             && !name.starts_with(|c: char| c.is_ascii_digit());
         if name.is_empty() || !plain || name.starts_with("UNDERSTUDY_") {
             reader.notes.todo(
-                has.line,
+                attrs.line,
                 "<var>",
-                format!("`{name}` cannot be the name of a variable here: give it another one, in the scripts as well"),
+                format!("`{name}` is not a valid variable name: rename it, also in the scripts"),
             );
         } else {
             draft.variables.insert(name, value);
         }
-        reader.close(has);
+        reader.close(attrs);
     }
 }
 
-// SafeKit's `cluster.xml`: what its nodes are called, and where they are.
+// SafeKit's `cluster.xml`, which contains the names and addresses of the nodes.
 
-/// The names of the nodes, in their order, and how a cluster with their addresses is made.
+/// Returns the node names in order, and a note with the command that creates the same cluster.
 ///
 /// # Errors
-/// It is no such file.
-pub fn cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>), Failure> {
+/// Fails if the file is not a valid `cluster.xml`.
+pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>), Failure> {
     let document = parse(file, text, "cluster")?;
     let mut reader = Reader::new(file, &document);
     let mut nodes: Vec<(String, Vec<String>)> = Vec::new();
     for lans in elements(document.root_element()) {
         for lan in elements(lans).filter(|lan| lan.tag_name().name() == "lan") {
             for node in elements(lan).filter(|node| node.tag_name().name() == "node") {
-                let mut has = reader.open(node);
+                let mut attrs = reader.open(node);
                 let (name, address) = (
-                    has.take("name").unwrap_or_default(),
-                    has.take("addr").unwrap_or_default(),
+                    attrs.take("name").unwrap_or_default(),
+                    attrs.take("addr").unwrap_or_default(),
                 );
-                if has.take("laddr").is_some() {
+                if attrs.take("laddr").is_some() {
                     let text = format!(
-                        "{name} has another address for others: see `bind` and `advertise` in docs/configuration.md"
+                        "{name} has different local and public addresses: see `bind` and `advertise` in docs/configuration.md"
                     );
-                    reader.notes.todo(has.line, "<node>", text);
+                    reader.notes.todo(attrs.line, "<node>", text);
                 }
-                reader.close(has);
-                let address = match ip(&address) {
+                reader.close(attrs);
+                let address = match parse_ip(&address) {
                     Some(address) => address.to_string(),
                     None => {
                         let text = format!(
-                            "names are not looked up: write the IP address of `{address}` into cluster.toml"
+                            "host names are not resolved: put the IP address of `{address}` into cluster.toml"
                         );
                         reader.notes.todo(reader.line(node), "<node>", text);
                         continue;
@@ -290,48 +302,48 @@ pub fn cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>), Failu
         .map(|(name, addresses)| format!(" --node {name}={}", addresses.join(",")))
         .collect();
     let text = format!(
-        "the same cluster here: `understudy init --name NAME{}` on one node, `understudy invite` and `join` for the others",
+        "to create the same cluster, run `understudy init --name NAME{}` on one node, and `understudy invite` and `join` for the others",
         named.concat()
     );
-    reader.notes.say(0, "<cluster>", text);
+    reader.notes.info(0, "<cluster>", text);
     Ok((
         nodes.into_iter().map(|(name, _)| name).collect(),
-        reader.notes.all,
+        reader.notes.notes,
     ))
 }
 
-// `<rfs>`: what is replicated.
+// The `<rfs>` element, which defines the replicated directories.
 
-fn read<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut has = reader.open(node);
-    let line = has.line;
-    draft.ack = Some(if has.is("async", "none") {
+fn read_rfs<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.open(node);
+    let line = attrs.line;
+    draft.ack = Some(if attrs.take_equals("async", "none") {
         "disk"
     } else {
         "memory"
     });
     draft.resync_max_rate = reader
-        .number::<u32>(&mut has, "reiallowedbw")
+        .take_number::<u32>(&mut attrs, "reiallowedbw")
         .filter(|rate| *rate > 0)
         .map(|rate| format!("{rate}kB/s"));
-    if has.is("scripts", "on") {
+    if attrs.take_equals("scripts", "on") {
         reader.notes.todo(
             line,
             "<rfs>",
-            "scripts=\"on\": nothing calls the _rfs_ scripts here",
+            "scripts=\"on\": the _rfs_ scripts are not called",
         );
     }
-    if has.take("syncat").is_some() {
-        reader.notes.say(
+    if attrs.take("syncat").is_some() {
+        reader.notes.info(
             line,
             "<rfs>",
-            "syncat: the copy is not brought up to date by a timetable here, but always at once",
+            "syncat: resyncs are not scheduled; they always start immediately",
         );
     }
-    let outdated = "a copy that is not up to date never takes over by itself; `understudy promote MODULE --accept outdated` decides it";
-    reader.replaced(&mut has, &["syncdelta"], outdated);
-    // ACLs are always replicated; the rest sets how SafeKit's own replication works.
-    has.built_in(&[
+    let outdated = "an outdated copy never takes over automatically; use `understudy promote MODULE --accept outdated` to promote it";
+    reader.note_replaced(&mut attrs, &["syncdelta"], outdated);
+    // ACLs are always replicated. The other attributes tune SafeKit's own replication.
+    attrs.ignore(&[
         "acl",
         "mountoversuffix",
         "packetsize",
@@ -341,7 +353,7 @@ fn read<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
         "roflags",
         "locktimeout",
     ]);
-    has.built_in(&[
+    attrs.ignore(&[
         "sendtimeout",
         "nbrei",
         "namespacepolicy",
@@ -351,29 +363,29 @@ fn read<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
         "allocthreshold",
         "nbremconn",
     ]);
-    has.built_in(&["checktime", "checkintv", "nfsbox_options"]);
-    reader.close(has);
+    attrs.ignore(&["checktime", "checkintv", "nfsbox_options"]);
+    reader.close(attrs);
     for child in elements(node) {
         match child.tag_name().name() {
-            "replicated" => directory(reader, child, draft),
+            "replicated" => read_replicated(reader, child, draft),
             "flow" => {
-                let text = "which networks carry the replication is said in cluster.toml: `roles` of the nodes' addresses";
+                let text = "select the replication networks in cluster.toml, with the `roles` of the nodes' addresses";
                 reader.notes.todo(reader.line(child), "<flow>", text);
             }
-            _ => reader.unknown(child),
+            _ => reader.note_unknown(child),
         }
     }
 }
 
-fn directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut has = reader.open(node);
-    let (line, directory) = (has.line, has.take("dir").unwrap_or_default());
-    // The copy can be read and never written here.
-    has.built_in(&["mode"]);
-    reader.close(has);
+fn read_replicated<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.open(node);
+    let (line, directory) = (attrs.line, attrs.take("dir").unwrap_or_default());
+    // The secondary's copy is always readable and never writable.
+    attrs.ignore(&["mode"]);
+    reader.close(attrs);
     if !directory.starts_with('/') {
         let text = format!(
-            "`{directory}` is no directory of Linux: add [[replicate]] with the one that the application writes (Windows: docs/windows.md)"
+            "`{directory}` is not a Linux directory: add [[replicate]] with the application's data directory (for Windows, see docs/windows.md)"
         );
         return reader.notes.todo(line, "<replicated>", text);
     }
@@ -382,38 +394,37 @@ fn directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         ..Replicate::default()
     };
     for child in elements(node) {
-        let mut has = reader.open(child);
-        let line = has.line;
-        let path = has
+        let mut attrs = reader.open(child);
+        let line = attrs.line;
+        let path = attrs
             .take("path")
             .map(|path| path.trim_matches('/').to_owned());
-        match (child.tag_name().name(), path, has.take("regexpath")) {
+        match (child.tag_name().name(), path, attrs.take("regexpath")) {
             ("tocheck", Some(path), None) => replicate.require.push(path),
-            ("notreplicated", Some(path), None) => {
-                replicate.exclude.push(format!("/{}", literal(&path)))
-            }
-            ("notreplicated", None, Some(expression)) => match pattern(&expression) {
+            ("notreplicated", Some(path), None) => replicate
+                .exclude
+                .push(format!("/{}", escape_pattern(&path))),
+            ("notreplicated", None, Some(expression)) => match regex_to_pattern(&expression) {
                 Some(pattern) => replicate.exclude.push(pattern),
                 None => {
                     let text = format!(
-                        "the expression `{expression}` has no exact counterpart: everything is replicated. Leave out what is to stay on one \
-                         node with patterns in `exclude`, such as \"/cache/**\" or \"/**/*.tmp\""
+                        "the expression `{expression}` has no exact equivalent, so everything is replicated. Exclude node-local files with patterns in `exclude`, such as \"/cache/**\" or \"/**/*.tmp\""
                     );
                     reader.notes.todo(line, "<notreplicated>", text);
                 }
             },
             _ => {
-                reader.unknown(child);
+                reader.note_unknown(child);
                 continue;
             }
         }
-        reader.close(has);
+        reader.close(attrs);
     }
-    draft.replicate(replicate);
+    draft.add_directory(replicate);
 }
 
-/// A path as a pattern that means nothing but it.
-fn literal(path: &str) -> String {
+/// Escapes a path so that it matches only itself as a pattern.
+fn escape_pattern(path: &str) -> String {
     path.chars()
         .map(|c| {
             if "?*[]{}\\".contains(c) {
@@ -425,11 +436,11 @@ fn literal(path: &str) -> String {
         .collect()
 }
 
-/// The pattern that leaves out exactly what the expression does; none where that is in doubt: what is left out by mistake is lost
-/// with its node.
-fn pattern(expression: &str) -> Option<String> {
-    let end = |text: &str| text.strip_suffix('$').and_then(plain);
-    // Everything that ends so, in any directory.
+/// Converts a regular expression to a pattern that excludes exactly the same files. Returns `None`
+/// if in doubt, because a file that is excluded by mistake is lost with its node.
+fn regex_to_pattern(expression: &str) -> Option<String> {
+    let end = |text: &str| text.strip_suffix('$').and_then(literal_pattern);
+    // A suffix match in any directory.
     if let Some(end) = expression
         .trim_start_matches('^')
         .strip_prefix(".*")
@@ -439,118 +450,128 @@ fn pattern(expression: &str) -> Option<String> {
     }
     let whole = expression.strip_prefix('^')?;
     match whole.trim_end_matches('$').strip_suffix("/.*") {
-        Some(directory) => plain(directory).map(|directory| format!("/{directory}/**")),
+        Some(directory) => literal_pattern(directory).map(|directory| format!("/{directory}/**")),
         None => end(whole).map(|path| format!("/{path}")),
     }
 }
 
-/// The text that an expression stands for, as a pattern; none: it stands for more than one.
-fn plain(expression: &str) -> Option<String> {
-    let (mut text, mut signs) = (String::new(), expression.chars());
-    while let Some(sign) = signs.next() {
-        match sign {
-            '\\' => text.push(signs.next().filter(char::is_ascii_punctuation)?),
+/// Returns the literal text that an expression matches, escaped as a pattern, or `None` if it
+/// matches more than one text.
+fn literal_pattern(expression: &str) -> Option<String> {
+    let (mut text, mut chars) = (String::new(), expression.chars());
+    while let Some(ch) = chars.next() {
+        match ch {
+            '\\' => text.push(chars.next().filter(char::is_ascii_punctuation)?),
             '.' | '*' | '+' | '?' | '(' | ')' | '[' | ']' | '{' | '}' | '|' | '^' | '$' => {
                 return None;
             }
-            _ => text.push(sign),
+            _ => text.push(ch),
         }
     }
-    (!text.is_empty()).then(|| literal(&text))
+    (!text.is_empty()).then(|| escape_pattern(&text))
 }
 
-// The scripts of a module. They are copied as they are into `bin/`; `start` and `stop` run those that started and stopped the application, with
-// what `safekit.sh` puts in SafeKit's place. Where they ask more of SafeKit than that, the lines are told.
+// The module's scripts are copied unchanged into `bin/`. The generated `start` and `stop` call
+// those that started and stopped the application, with `safekit.sh` standing in for SafeKit. Lines
+// that need more of SafeKit than that are reported.
 
-/// Variables that SafeKit set, and that name what is not here.
-const PLACES: [&str; 4] = ["SAFEVAR", "SAFEUSERVAR", "SAFEUSERCONF", "SAFEBIN"];
+/// Variables that SafeKit set and whose paths do not exist after the migration.
+const PATH_VARIABLES: [&str; 4] = ["SAFEVAR", "SAFEUSERVAR", "SAFEUSERCONF", "SAFEBIN"];
 
-/// The scripts that nobody calls here, and what does what they did.
-const UNCALLED: [(&str, &str); 13] = [
+/// The SafeKit scripts that are never called, each with its replacement.
+const UNUSED_SCRIPTS: [(&str, &str); 13] = [
     (
         "prestart",
-        "it ended what ran before the start. What else it did belongs into `start`",
+        "it stopped leftover processes before the start. Move anything else that it did into `start`",
     ),
-    ("poststop", "what it did belongs at the end of `stop`"),
+    ("poststop", "move its actions to the end of `stop`"),
     (
         "transition",
-        "who wants to know of changes is told by [notify] in cluster.toml",
+        "configure notifications about state changes in [notify] of cluster.toml",
     ),
-    ("update", "`understudy reload` takes in what has changed"),
-    ("start_second", "the node that follows runs nothing"),
-    ("stop_second", "the node that follows runs nothing"),
-    ("start_sec", "the node that follows runs nothing"),
-    ("stop_sec", "the node that follows runs nothing"),
-    ("config", "say once on both nodes what it did"),
+    (
+        "update",
+        "`understudy reload` applies configuration changes",
+    ),
+    ("start_second", "the secondary runs no scripts"),
+    ("stop_second", "the secondary runs no scripts"),
+    ("start_sec", "the secondary runs no scripts"),
+    ("stop_sec", "the secondary runs no scripts"),
+    ("config", "run its commands once on both nodes"),
     (
         "postconfig",
-        "say once on both nodes what it did, such as `systemctl disable` for units that the module starts",
+        "run its commands once on both nodes, such as `systemctl disable` for units that the module starts",
     ),
-    ("deconfig", "nothing is to be undone here"),
+    ("deconfig", "there is nothing to undo"),
     (
         "state",
-        "a check of kind `script` says how the application is",
+        "a check of kind `script` reports the application's health",
     ),
     (
         "confcheck",
-        "`alike` in module.toml names a script that says what both nodes must have alike",
+        "`alike` in module.toml names a script that prints the state that must be identical on both nodes",
     ),
 ];
 
-/// Everything that goes into the folder beside the module's file. `scripts`: what is in SafeKit's `bin/`.
-fn files(scripts: Option<Vec<Rendered>>, kind: ModuleKind, notes: &mut Vec<Note>) -> Vec<Rendered> {
-    let mut told = Notes::new("bin");
+/// Returns the files of the module's directory other than `module.toml`. `scripts` is the content
+/// of SafeKit's `bin/`.
+fn convert_scripts(
+    scripts: Option<Vec<RenderedFile>>,
+    kind: ModuleKind,
+    notes: &mut Vec<Note>,
+) -> Vec<RenderedFile> {
+    let mut new_notes = Notes::new("bin");
     if scripts.is_none() {
-        let text = "SafeKit's scripts are not beside userconfig.xml: copy them from modules/NAME/bin into bin/ of this module";
-        told.todo(0, "scripts", text);
+        let text = "SafeKit's scripts were not found with userconfig.xml: copy them from modules/NAME/bin into bin/ of this module";
+        new_notes.todo(0, "scripts", text);
     }
     let mut scripts = scripts.unwrap_or_default();
-    let there = |name: &str| scripts.iter().any(|script| script.path == name);
-    let ends = if kind == ModuleKind::Mirror && (there("start_prim") || !there("start_both")) {
+    let exists = |name: &str| scripts.iter().any(|script| script.path == name);
+    let suffix = if kind == ModuleKind::Mirror && (exists("start_prim") || !exists("start_both")) {
         "prim"
     } else {
         "both"
     };
-    for start in ["start", "stop"].map(|word| format!("{word}_{ends}")) {
-        if !there(&start) && !scripts.is_empty() {
-            told.todo(
+    for start in ["start", "stop"].map(|word| format!("{word}_{suffix}")) {
+        if !exists(&start) && !scripts.is_empty() {
+            new_notes.todo(
                 0,
                 &*start,
-                "there is no such script (those of Windows cannot run here): write it, or what it does into the script that calls it",
+                "this script is missing (Windows scripts cannot run on Linux): create it, or put its actions into the script that calls it",
             );
         }
     }
-    for (name, instead) in UNCALLED.iter().filter(|(name, _)| there(name)) {
-        told.say(0, *name, format!("nobody calls it here: {instead}"));
+    for (name, replacement) in UNUSED_SCRIPTS.iter().filter(|(name, _)| exists(name)) {
+        new_notes.info(0, *name, format!("it is never called: {replacement}"));
     }
-    if ends == "prim" && there("start_both") {
-        told.todo(
+    if suffix == "prim" && exists("start_both") {
+        new_notes.todo(
             0,
             "start_both",
-            "it ran on both nodes: make a module of kind `farm` for what has to",
+            "it ran on both nodes: create a module of kind `farm` for anything that must keep doing so",
         );
     }
-    notes.append(&mut told.all);
+    notes.append(&mut new_notes.notes);
     for script in &mut scripts {
-        if !UNCALLED.iter().any(|(name, _)| *name == script.path) {
-            calls(script, notes);
+        if !UNUSED_SCRIPTS.iter().any(|(name, _)| *name == script.path) {
+            note_safekit_calls(script, notes);
         }
-        // Archives forget what can be run.
+        // Archives may lose the executable bit.
         script.executable |= script.bytes.starts_with(b"#!");
         script.path = format!("bin/{}", script.path);
     }
     for word in ["start", "stop"] {
         let text = format!(
-            "#!/bin/sh\n# Runs bin/{word}_{ends} as SafeKit did. It may as well stand in here: see README.md.\nexec \"$(dirname \"$0\")/safekit\" run {word}_{ends}\n"
+            "#!/bin/sh\n# Runs bin/{word}_{suffix} as SafeKit did. You can also move its content here; see README.md.\nexec \"$(dirname \"$0\")/safekit\" run {word}_{suffix}\n"
         );
-        scripts.push(file(word, text, true));
+        scripts.push(rendered_file(word, text, true));
     }
-    scripts.push(file("safekit", include_str!("safekit.sh"), true));
+    scripts.push(rendered_file("safekit", include_str!("safekit.sh"), true));
     scripts
 }
 
-/// What a script asks of SafeKit, each command once, with all its lines.
-fn calls(script: &Rendered, notes: &mut Vec<Note>) {
+/// Adds one note for each SafeKit command or variable that a script uses, listing all its lines.
+fn note_safekit_calls(script: &RenderedFile, notes: &mut Vec<Note>) {
     let text = String::from_utf8_lossy(&script.bytes);
     let mut found: BTreeMap<String, Vec<u32>> = BTreeMap::new();
     for (line, number) in text
@@ -559,26 +580,26 @@ fn calls(script: &Rendered, notes: &mut Vec<Note>) {
         .zip(1..)
         .filter(|(line, _)| !line.starts_with('#'))
     {
-        if let Some(word) = command(line).or_else(|| place(line)) {
+        if let Some(word) = safekit_command(line).or_else(|| path_variable(line)) {
             found.entry(word).or_default().push(number);
         }
     }
-    let mut told = Notes::new(&format!("bin/{}", script.path));
+    let mut new_notes = Notes::new(&format!("bin/{}", script.path));
     for (word, lines) in found {
-        let (todo, instead) = instead(&word);
+        let (todo, replacement) = replacement_for(&word);
         let more: Vec<String> = lines[1..].iter().map(u32::to_string).collect();
         let more = if more.is_empty() {
             String::new()
         } else {
-            format!(" (lines {}, too)", more.join(", "))
+            format!(" (also on lines {})", more.join(", "))
         };
-        told.add(todo, lines[0], word, format!("{instead}{more}"));
+        new_notes.add(todo, lines[0], word, format!("{replacement}{more}"));
     }
-    notes.append(&mut told.all);
+    notes.append(&mut new_notes.notes);
 }
 
-/// `safekit VERB` for a line that calls it, however its path is written.
-fn command(line: &str) -> Option<String> {
+/// Returns `safekit VERB` if the line calls SafeKit, however the path is written.
+fn safekit_command(line: &str) -> Option<String> {
     let at = line.to_ascii_lowercase().rfind("safekit")?;
     let rest = line[at + "safekit".len()..].trim_start_matches(['"', '\'', '}']);
     let verb = rest.strip_prefix([' ', '\t'])?.split_whitespace().next()?;
@@ -588,59 +609,63 @@ fn command(line: &str) -> Option<String> {
     ))
 }
 
-fn place(line: &str) -> Option<String> {
-    let place = PLACES.iter().find(|place| line.contains(*place))?;
-    Some(format!("${place}"))
+fn path_variable(line: &str) -> Option<String> {
+    let variable = PATH_VARIABLES
+        .iter()
+        .find(|variable| line.contains(*variable))?;
+    Some(format!("${variable}"))
 }
 
-/// What takes the place of a command, and whether somebody has to put it there.
-fn instead(word: &str) -> (bool, &'static str) {
+/// Returns whether the administrator must act, and the replacement for a SafeKit command or
+/// variable.
+fn replacement_for(word: &str) -> (bool, &'static str) {
     match word.trim_start_matches("safekit ") {
-        "printi" | "printw" | "printe" => (false, "its messages go to the module's log, as before"),
+        "printi" | "printw" | "printe" => (false, "its messages still go to the module's log"),
         "stop" | "stopstart" => (
             false,
-            "from a start script: the start has failed, and is answered as any failure",
+            "in a start script, this fails the start, which is handled like any other failure",
         ),
         "set" => (
             true,
-            "a check of kind `script` says by its exit code what this told SafeKit",
+            "report this state with the exit code of a check of kind `script`",
         ),
         "errd" => (
             false,
-            "it is not needed: nobody looks while a module starts or stops. From elsewhere: `understudy checks off MODULE`",
+            "it is not needed, because checks do not run while a module starts or stops. Elsewhere, use `understudy checks off MODULE`",
         ),
         "restart" | "swap" | "start" => (
             true,
-            "`understudy restart`, `swap` or `start` with \"$UNDERSTUDY_MODULE\" --no-wait",
+            "use `understudy restart`, `swap` or `start` with \"$UNDERSTUDY_MODULE\" --no-wait",
         ),
         "prim" | "second" => (
             true,
-            "`understudy promote`, and `start`, with the module's name",
+            "use `understudy promote` and `start` with the module's name",
         ),
         "state" | "level" => (
             true,
-            "`understudy status \"$UNDERSTUDY_MODULE\" --json`; scripts get UNDERSTUDY_STATE",
+            "use `understudy status \"$UNDERSTUDY_MODULE\" --json`; scripts also receive UNDERSTUDY_STATE",
         ),
         "incloop" | "checkloop" | "resetloop" => (
             true,
-            "failures are counted here by themselves: `max_restarts`; `understudy reset` forgets them",
+            "failures are counted automatically (`max_restarts`), and `understudy reset` clears the count",
         ),
         word if word.starts_with('$') => (
             true,
-            "it names a directory or tools of SafeKit's, which will be gone with it",
+            "it refers to SafeKit's directories or tools, which are removed with SafeKit",
         ),
-        _ => (true, "nothing is known here that takes its place"),
+        _ => (true, "it has no known replacement"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::pattern;
+    use super::regex_to_pattern;
 
-    /// What is left out by mistake is lost with its node: an expression that may mean more is not taken over.
+    /// A file that is excluded by mistake is lost with its node, so an expression that might match
+    /// more is not converted.
     #[test]
-    fn only_what_means_the_same_is_left_out() {
-        let of = |expression| pattern(expression);
+    fn only_equivalent_expressions_are_converted() {
+        let of = |expression| regex_to_pattern(expression);
         assert_eq!(of(r".*\.tmp$").as_deref(), Some("/**/*.tmp"));
         assert_eq!(of(r"^.*\.bak$").as_deref(), Some("/**/*.bak"));
         assert_eq!(of(r"^cache/.*").as_deref(), Some("/cache/**"));

@@ -1,44 +1,46 @@
-//! Elements of SafeKit's XML: macros put in place, and every attribute and element that nobody asks for told of.
+//! Reads the elements of SafeKit's XML. It expands macros and reports every attribute and element
+//! that the importer does not use.
 
-use crate::import::{Notes, refused};
+use crate::import::{Notes, import_error};
 use fsrepl::report::Failure;
 use roxmltree::{Document, Node, ParsingOptions};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Elements of a file: a real one has a hundred.
-const ELEMENTS: u32 = 100_000;
-/// Bytes of a value once its macros are in place: they may name one another.
-const VALUE: usize = 4096;
+/// The maximum number of XML nodes in a file. A real file has about a hundred.
+const MAX_NODES: u32 = 100_000;
+/// The maximum size of a value in bytes after expansion, because macros can refer to each other.
+const MAX_VALUE_BYTES: usize = 4096;
 
-/// The document of a file whose root is `root`.
+/// Parses a file whose root element must be `root`.
 ///
 /// # Errors
-/// It is no such file, with the line.
+/// Fails if the XML is invalid, defines entities, or has another root element.
 pub(super) fn parse<'a>(file: &str, text: &'a str, root: &str) -> Result<Document<'a>, Failure> {
-    // `<!DOCTYPE safe>` stands in every file. Entities are another matter: SafeKit has macros for that.
+    // Every file contains `<!DOCTYPE safe>`, so a DTD is allowed. Entities are rejected, because
+    // SafeKit uses macros instead.
     if text.contains("<!ENTITY") {
-        return Err(refused(
+        return Err(import_error(
             format!("{file} defines entities"),
-            "write out what they stand for, and remove their definitions",
+            "expand them manually and remove their definitions",
         ));
     }
     let options = ParsingOptions {
         allow_dtd: true,
-        nodes_limit: ELEMENTS,
+        nodes_limit: MAX_NODES,
         ..ParsingOptions::default()
     };
     let document = Document::parse_with_options(text, options).map_err(|error| {
-        refused(
-            format!("{file}:{}: it is no sound XML: {error}", error.pos().row),
-            "correct it there",
+        import_error(
+            format!("{file}:{}: invalid XML: {error}", error.pos().row),
+            "correct the file",
         )
     })?;
     let found = document.root_element().tag_name().name().to_owned();
     if found != root {
-        return Err(refused(
-            format!("{file} begins with <{found}>, not with <{root}>"),
-            "name SafeKit's own file",
+        return Err(import_error(
+            format!("the root element of {file} is <{found}> instead of <{root}>"),
+            "specify SafeKit's original file",
         ));
     }
     Ok(document)
@@ -48,36 +50,38 @@ pub(super) fn elements<'a>(node: Node<'a, 'a>) -> impl Iterator<Item = Node<'a, 
     node.children().filter(Node::is_element)
 }
 
-/// What has been read so far, beside the module itself.
+/// The macros and notes collected so far.
 pub(super) struct Reader<'a> {
     document: &'a Document<'a>,
     macros: BTreeMap<&'a str, String>,
     pub(super) notes: Notes,
 }
 
-/// What an element says of itself; who uses an attribute takes it out.
+/// The attributes of an element that have not been consumed yet.
 pub(super) struct Attributes {
     pub(super) line: u32,
-    about: String,
-    left: BTreeMap<String, String>,
+    element: String,
+    remaining: BTreeMap<String, String>,
 }
 
 impl Attributes {
-    /// As it is, without blanks around it; what is empty says nothing.
+    /// Consumes an attribute and returns its trimmed value, or `None` if it is absent or empty.
     pub(super) fn take(&mut self, name: &str) -> Option<String> {
-        self.left
+        self.remaining
             .remove(name)
             .map(|value| value.trim().to_owned())
             .filter(|value| !value.is_empty())
     }
 
-    pub(super) fn is(&mut self, name: &str, word: &str) -> bool {
+    pub(super) fn take_equals(&mut self, name: &str, word: &str) -> bool {
         self.take(name).is_some_and(|value| value == word)
     }
 
-    /// Attributes of what is always so here, or is found out.
-    pub(super) fn built_in(&mut self, names: &[&str]) {
-        names.iter().for_each(|name| drop(self.left.remove(*name)));
+    /// Consumes attributes whose behaviour is built in or detected automatically.
+    pub(super) fn ignore(&mut self, names: &[&str]) {
+        names
+            .iter()
+            .for_each(|name| drop(self.remaining.remove(*name)));
     }
 }
 
@@ -94,152 +98,171 @@ impl<'a> Reader<'a> {
         self.document.text_pos_at(node.range().start).row
     }
 
-    /// `<macro>`: holds for everything behind it.
-    pub(super) fn define(&mut self, node: Node<'a, 'a>) {
+    /// Reads a `<macro>`, which applies to everything after it.
+    pub(super) fn define_macro(&mut self, node: Node<'a, 'a>) {
         let (name, value) = (
             node.attribute("name").unwrap_or_default(),
             node.attribute("value").unwrap_or_default(),
         );
-        let value = self.expanded(self.line(node), "<macro>", value);
+        let value = self.expand_macros(self.line(node), "<macro>", value);
         self.macros.insert(name, value);
     }
 
-    /// A value with what stands for `%NAME%`.
-    fn expanded(&mut self, line: u32, about: &str, value: &str) -> String {
-        let (mut whole, mut rest) = (String::new(), value);
+    /// Returns `value` with each `%NAME%` expanded.
+    fn expand_macros(&mut self, line: u32, element: &str, value: &str) -> String {
+        let (mut full_text, mut rest) = (String::new(), value);
         while let Some((before, after)) = rest.split_once('%') {
-            whole += before;
+            full_text += before;
             rest = after;
             let named = after
                 .split_once('%')
                 .filter(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'));
-            let Some((name, behind)) = named.filter(|(name, _)| !name.is_empty()) else {
-                whole.push('%');
+            let Some((name, tail)) = named.filter(|(name, _)| !name.is_empty()) else {
+                full_text.push('%');
                 continue;
             };
             match self.macros.get(name) {
-                Some(text) => whole += text,
+                Some(text) => full_text += text,
                 None => self.notes.todo(
                     line,
-                    about,
-                    format!("%{name}% is no macro of this file: write out what it stands for"),
+                    element,
+                    format!("%{name}% is not a macro of this file: replace it with its value"),
                 ),
             }
-            rest = behind;
-            if whole.len() > VALUE {
+            rest = tail;
+            if full_text.len() > MAX_VALUE_BYTES {
                 break;
             }
         }
-        whole += rest;
-        if whole.len() > VALUE {
+        full_text += rest;
+        if full_text.len() > MAX_VALUE_BYTES {
             self.notes.todo(
                 line,
-                about,
-                format!("a value of more than {VALUE} bytes was left out"),
+                element,
+                format!("a value of more than {MAX_VALUE_BYTES} bytes was omitted"),
             );
-            whole.clear();
+            full_text.clear();
         }
-        whole
+        full_text
     }
 
     pub(super) fn open(&mut self, node: Node<'a, 'a>) -> Attributes {
-        let (line, about) = (self.line(node), format!("<{}>", node.tag_name().name()));
-        let left = node
+        let (line, element) = (self.line(node), format!("<{}>", node.tag_name().name()));
+        let remaining = node
             .attributes()
             .map(|one| {
                 (
                     one.name().to_owned(),
-                    self.expanded(line, &about, one.value()),
+                    self.expand_macros(line, &element, one.value()),
                 )
             })
             .collect();
-        Attributes { line, about, left }
+        Attributes {
+            line,
+            element,
+            remaining,
+        }
     }
 
-    /// To be called when all that is known was taken.
+    /// Reports the attributes that were not consumed. Call this after taking all known ones.
     pub(super) fn close(&mut self, attributes: Attributes) {
-        let Attributes { line, about, left } = attributes;
-        if !left.is_empty() {
-            let names: Vec<String> = left.into_keys().collect();
+        let Attributes {
+            line,
+            element,
+            remaining,
+        } = attributes;
+        if !remaining.is_empty() {
+            let names: Vec<String> = remaining.into_keys().collect();
             self.notes.todo(
                 line,
-                about,
+                element,
                 format!(
-                    "nothing was made of {}: see what it does, and whether it is missed",
+                    "not imported: {}. Check what this does and whether you need it",
                     names.join(", ")
                 ),
             );
         }
     }
 
-    /// Those of these that are set, as a note of what takes their place.
-    pub(super) fn replaced(&mut self, has: &mut Attributes, names: &[&str], by: &str) {
+    /// Consumes those of `names` that are set, and adds a note about their replacement.
+    pub(super) fn note_replaced(
+        &mut self,
+        attrs: &mut Attributes,
+        names: &[&str],
+        replacement: &str,
+    ) {
         let set: Vec<&str> = names
             .iter()
             .copied()
-            .filter(|name| has.left.remove(*name).is_some())
+            .filter(|name| attrs.remaining.remove(*name).is_some())
             .collect();
         if !set.is_empty() {
-            self.notes
-                .say(has.line, &*has.about, format!("{}: {by}", set.join(", ")));
+            self.notes.info(
+                attrs.line,
+                &*attrs.element,
+                format!("{}: {replacement}", set.join(", ")),
+            );
         }
     }
 
-    /// An element that has no place where it stands.
-    pub(super) fn unknown(&mut self, node: Node<'a, 'a>) {
-        let about = format!("<{}>", node.tag_name().name());
-        self.notes.todo(self.line(node), about, "nothing was made of it: it is not known here. See what it does, and whether it is missed");
+    /// Reports an element that is unknown at this position.
+    pub(super) fn note_unknown(&mut self, node: Node<'a, 'a>) {
+        let element = format!("<{}>", node.tag_name().name());
+        self.notes.todo(
+            self.line(node),
+            element,
+            "it is unknown and was not imported. Check what it does and whether you need it",
+        );
     }
 
-    /// Elements without content of their own that matters.
-    pub(super) fn all_unknown(&mut self, node: Node<'a, 'a>) {
-        elements(node).for_each(|child| self.unknown(child));
+    /// Reports all children of `node` as unknown.
+    pub(super) fn note_children_unknown(&mut self, node: Node<'a, 'a>) {
+        elements(node).for_each(|child| self.note_unknown(child));
     }
 
-    /// A time; `unit` is what a plain number means. None, and a note, if it is no time or none at all.
-    pub(super) fn time(
+    /// Consumes a duration. `unit` applies to a plain number. Returns `None` if it is absent, and
+    /// also adds a note if it is invalid or zero.
+    pub(super) fn take_duration(
         &mut self,
-        has: &mut Attributes,
+        attrs: &mut Attributes,
         name: &str,
         unit: &str,
     ) -> Option<Duration> {
-        let value = has.take(name)?;
-        let whole = if value.bytes().all(|byte| byte.is_ascii_digit()) {
+        let value = attrs.take(name)?;
+        let full_text = if value.bytes().all(|byte| byte.is_ascii_digit()) {
             format!("{value}{unit}")
         } else {
             value.clone()
         };
-        let time = humantime::parse_duration(&whole)
+        let time = humantime::parse_duration(&full_text)
             .ok()
             .filter(|time| !time.is_zero());
         if time.is_none() {
-            self.notes.say(
-                has.line,
-                &*has.about,
-                format!(
-                    "{name} = \"{value}\" is no time that could be taken over: the default holds"
-                ),
+            self.notes.info(
+                attrs.line,
+                &*attrs.element,
+                format!("{name} = \"{value}\" is not a usable duration, so the default applies"),
             );
         }
         time
     }
 
-    /// A whole number in these bounds.
-    pub(super) fn number<T: TryFrom<i64>>(
+    /// Consumes an integer in the range of `T`, and adds a note if it is invalid.
+    pub(super) fn take_number<T: TryFrom<i64>>(
         &mut self,
-        has: &mut Attributes,
+        attrs: &mut Attributes,
         name: &str,
     ) -> Option<T> {
-        let value = has.take(name)?;
+        let value = attrs.take(name)?;
         let number = value
             .parse::<i64>()
             .ok()
             .and_then(|number| T::try_from(number).ok());
         if number.is_none() {
             self.notes.todo(
-                has.line,
-                &*has.about,
-                format!("{name} = \"{value}\" is no number that could be taken over"),
+                attrs.line,
+                &*attrs.element,
+                format!("{name} = \"{value}\" is not a usable number"),
             );
         }
         number

@@ -1,7 +1,7 @@
-//! `<vip>`: addresses, and how a farm shares them.
+//! Converts `<vip>`: the virtual addresses and a farm's load-balancing rules.
 
 use super::reader::{Reader, elements};
-use crate::import::Site;
+use crate::import::ImportContext;
 use crate::import::draft::{Balance, Draft, Farm, VirtualIp, with_prefix};
 use cluster::config::ModuleKind;
 use roxmltree::Node;
@@ -11,101 +11,108 @@ pub(super) fn read<'a>(
     reader: &mut Reader<'a>,
     node: Node<'a, 'a>,
     draft: &mut Draft,
-    site: &Site,
+    site: &ImportContext,
 ) {
-    let mut has = reader.open(node);
-    let reset = has.is("tcpreset", "off").then_some(false);
-    if has.is("scriptcontrol", "on") {
-        let text = "scripts opened and closed the address: they do so here with `understudy undrain` and `understudy drain`, see docs/farm.md";
-        reader.notes.todo(has.line, "<vip>", text);
+    let mut attrs = reader.open(node);
+    let reset = attrs.take_equals("tcpreset", "off").then_some(false);
+    if attrs.take_equals("scriptcontrol", "on") {
+        let text = "scripts enabled and disabled the address: use `understudy undrain` and `understudy drain` instead; see docs/farm.md";
+        reader.notes.todo(attrs.line, "<vip>", text);
     }
-    reader.close(has);
+    reader.close(attrs);
     for list in elements(node) {
         match list.tag_name().name() {
             "interface_list" => {
-                elements(list).for_each(|child| interface(reader, child, draft, (reset, site)))
+                elements(list).for_each(|child| read_interface(reader, child, draft, (reset, site)))
             }
-            "loadbalancing_list" => elements(list).for_each(|child| group(reader, child, draft)),
-            _ => reader.unknown(list),
+            "loadbalancing_list" => {
+                elements(list).for_each(|child| read_group(reader, child, draft))
+            }
+            _ => reader.note_unknown(list),
         }
     }
     if draft.kind == ModuleKind::Farm
         && !draft.virtual_ip.is_empty()
         && draft.load_balancing.is_empty()
     {
-        let text = "no rule for a port could be taken over: add [[load_balancing]] with the port that clients use";
+        let text =
+            "no port rule could be imported: add [[load_balancing]] with the port that clients use";
         reader.notes.todo(reader.line(node), "<vip>", text);
     }
 }
 
-fn interface<'a>(
+fn read_interface<'a>(
     reader: &mut Reader<'a>,
     node: Node<'a, 'a>,
     draft: &mut Draft,
-    of_all: (Option<bool>, &Site),
+    shared: (Option<bool>, &ImportContext),
 ) {
     if node.tag_name().name() != "interface" {
-        return reader.unknown(node);
+        return reader.note_unknown(node);
     }
-    let mut has = reader.open(node);
-    let (name, checked) = (has.take("name"), !has.is("check", "off"));
-    // An address is announced again and again in any case.
-    has.built_in(&["arpreroute", "arpinterval", "arpelapse"]);
-    reader.close(has);
+    let mut attrs = reader.open(node);
+    let (name, checked) = (attrs.take("name"), !attrs.take_equals("check", "off"));
+    // Addresses are always announced repeatedly.
+    attrs.ignore(&["arpreroute", "arpinterval", "arpelapse"]);
+    reader.close(attrs);
     for child in elements(node) {
-        let mut has = reader.open(child);
+        let mut attrs = reader.open(child);
         match child.tag_name().name() {
             "real_interface" => {}
-            // There is no MAC address for all servers here, and nothing to be set on switches for it.
-            "virtual_interface" => has.built_in(&["type", "addr"]),
+            // The servers share no virtual MAC address, so switches need no configuration for one.
+            "virtual_interface" => attrs.ignore(&["type", "addr"]),
             _ => {
-                reader.unknown(child);
+                reader.note_unknown(child);
                 continue;
             }
         }
-        reader.close(has);
+        reader.close(attrs);
         elements(child)
-            .for_each(|one| address(reader, one, draft, (name.as_deref(), checked), of_all));
+            .for_each(|one| read_address(reader, one, draft, (name.as_deref(), checked), shared));
     }
 }
 
-fn address<'a>(
+fn read_address<'a>(
     reader: &mut Reader<'a>,
     node: Node<'a, 'a>,
     draft: &mut Draft,
     (interface, checked): (Option<&str>, bool),
-    (reset_connections, site): (Option<bool>, &Site),
+    (reset_connections, site): (Option<bool>, &ImportContext),
 ) {
     if node.tag_name().name() != "virtual_addr" {
-        return reader.unknown(node);
+        return reader.note_unknown(node);
     }
-    let mut has = reader.open(node);
-    let (line, about) = (has.line, "<virtual_addr>");
-    has.built_in(&["where", "connections"]);
-    let checked = !has.is("check", "off") || checked;
-    let (given, mask) = (has.take("addr").unwrap_or_default(), has.take("netmask"));
-    reader.close(has);
-    let Some(ip) = ip(&given) else {
+    let mut attrs = reader.open(node);
+    let (line, element) = (attrs.line, "<virtual_addr>");
+    attrs.ignore(&["where", "connections"]);
+    let checked = !attrs.take_equals("check", "off") || checked;
+    let (given, mask) = (
+        attrs.take("addr").unwrap_or_default(),
+        attrs.take("netmask"),
+    );
+    reader.close(attrs);
+    let Some(ip) = parse_ip(&given) else {
         let found = if given.is_empty() {
-            "nothing".to_owned()
+            "empty".to_owned()
         } else {
-            format!("`{given}`, and names are not looked up")
+            format!("`{given}`, and host names are not resolved")
         };
         let text =
             format!("its address is {found}: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"");
-        return reader.notes.todo(line, about, text);
+        return reader.notes.todo(line, element, text);
     };
     let known = mask
-        .and_then(|mask| prefix_of(&mask))
-        .or_else(|| (site.prefix)(ip));
+        .and_then(|mask| parse_prefix(&mask))
+        .or_else(|| (site.prefix_of)(ip));
     let prefix = known.unwrap_or(if ip.is_ipv4() { 24 } else { 64 });
     if known.is_none() {
         let text = format!(
-            "this machine is not in the network of {ip}: /{prefix} is a guess, correct it in module.toml"
+            "this machine is not in the network of {ip}, so /{prefix} is a guess: check it in module.toml"
         );
-        reader.notes.todo(line, about, text);
+        reader.notes.todo(line, element, text);
     }
-    // SafeKit leaves a primary that has lost its address or its interface, unless it is told not to look.
+    // SafeKit fails over when the primary loses its address or interface, unless that check is
+    // disabled.
     let on_loss = (checked && draft.kind == ModuleKind::Mirror).then_some("failover");
     let address = with_prefix(ip, prefix);
     if draft
@@ -122,13 +129,13 @@ fn address<'a>(
     }
 }
 
-/// SafeKit writes IPv6 addresses in brackets.
-pub(super) fn ip(text: &str) -> Option<IpAddr> {
+/// Parses an IP address. SafeKit writes IPv6 addresses in brackets.
+pub(super) fn parse_ip(text: &str) -> Option<IpAddr> {
     text.trim_matches(['[', ']']).parse().ok()
 }
 
-/// `255.255.255.0`, or 24.
-fn prefix_of(mask: &str) -> Option<u8> {
+/// Parses a netmask such as `255.255.255.0`, or a prefix length such as 24.
+fn parse_prefix(mask: &str) -> Option<u8> {
     let bits = mask.parse::<Ipv4Addr>().ok().map(Ipv4Addr::to_bits);
     let prefix = bits
         .filter(|bits| bits.leading_ones() + bits.trailing_zeros() == 32)
@@ -139,37 +146,37 @@ fn prefix_of(mask: &str) -> Option<u8> {
         .filter(|prefix| (1..=32).contains(prefix))
 }
 
-fn group<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+fn read_group<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     if node.tag_name().name() != "group" {
-        return reader.unknown(node);
+        return reader.note_unknown(node);
     }
-    let mut has = reader.open(node);
-    has.built_in(&["name"]);
-    reader.close(has);
+    let mut attrs = reader.open(node);
+    attrs.ignore(&["name"]);
+    reader.close(attrs);
     for child in elements(node) {
         match child.tag_name().name() {
-            "cluster" => elements(child).for_each(|host| weight(reader, host, draft)),
-            "rule" => rule(reader, child, draft),
-            _ => reader.unknown(child),
+            "cluster" => elements(child).for_each(|host| read_weight(reader, host, draft)),
+            "rule" => read_rule(reader, child, draft),
+            _ => reader.note_unknown(child),
         }
     }
 }
 
-fn weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+fn read_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     if node.tag_name().name() != "host" {
-        return reader.unknown(node);
+        return reader.note_unknown(node);
     }
-    let mut has = reader.open(node);
+    let mut attrs = reader.open(node);
     let (line, name, power) = (
-        has.line,
-        has.take("name").unwrap_or_default(),
-        reader.number::<u32>(&mut has, "power"),
+        attrs.line,
+        attrs.take("name").unwrap_or_default(),
+        reader.take_number::<u32>(&mut attrs, "power"),
     );
-    reader.close(has);
+    reader.close(attrs);
     let Some(power) = power else { return };
     if !draft.nodes.contains(&name) {
         let text = format!(
-            "{name} is no node of this module: say in [farm] how much which node takes, weights = {{ NODE = {power} }}"
+            "{name} is not a node of this module: set each node's weight in [farm], with weights = {{ NODE = {power} }}"
         );
         return reader.notes.todo(line, "<host>", text);
     }
@@ -179,32 +186,32 @@ fn weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let before = farm.weights.insert(name.clone(), power);
     if before.is_some_and(|before| before != power) {
         let text = format!(
-            "{name} had another part of the clients in each group: here it has one, for all ports. Now it is {power}"
+            "{name} had a different weight in each group, but a farm has one weight per node for all ports. It is now {power}"
         );
         reader.notes.todo(line, "<host>", text);
     }
 }
 
-fn rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut has = reader.open(node);
-    let (line, about) = (has.line, "<rule>");
+fn read_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.open(node);
+    let (line, element) = (attrs.line, "<rule>");
     let (port, protocol) = (
-        has.take("port").unwrap_or_else(|| "*".into()),
-        has.take("proto").unwrap_or_default(),
+        attrs.take("port").unwrap_or_else(|| "*".into()),
+        attrs.take("proto").unwrap_or_default(),
     );
-    let filter = has.take("filter").unwrap_or_default();
-    if has
+    let filter = attrs.take("filter").unwrap_or_default();
+    if attrs
         .take("virtual_addr")
         .is_some_and(|address| address != "*")
     {
-        reader.notes.say(
+        reader.notes.info(
             line,
-            about,
-            "it was for one address: here a rule is for all addresses of the module",
+            element,
+            "it applied to one address, but a rule now applies to all addresses of the module",
         );
     }
-    reader.close(has);
-    // One server answers for all here, by itself.
+    reader.close(attrs);
+    // One server automatically replies to ARP for the whole farm.
     if protocol == "arp" {
         return;
     }
@@ -214,10 +221,10 @@ fn rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
         "client-port"
     };
     if filter == "on_ipid" {
-        reader.notes.say(
+        reader.notes.info(
             line,
-            about,
-            "on_ipid: clients are told apart by address and port here",
+            element,
+            "on_ipid: clients are distinguished by address and port instead",
         );
     }
     match port.parse::<u16>() {
@@ -226,8 +233,8 @@ fn rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
             if draft.load_balancing.iter().any(same) {
                 reader.notes.todo(
                     line,
-                    about,
-                    format!("{protocol} port {port} has a rule already: the first one holds"),
+                    element,
+                    format!("{protocol} port {port} already has a rule: the first one is used"),
                 );
             } else {
                 draft.load_balancing.push(Balance {
@@ -239,9 +246,9 @@ fn rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
         }
         _ => {
             let text = format!(
-                "{protocol} port {port}: here each port has a rule. Add [[load_balancing]] with protocol and port for those that clients use"
+                "{protocol} port {port}: each port needs its own rule. Add [[load_balancing]] with protocol and port for those that clients use"
             );
-            reader.notes.todo(line, about, text);
+            reader.notes.todo(line, element, text);
         }
     }
 }

@@ -1,97 +1,100 @@
-//! How clients reach a module: `[[virtual_ip]]`, an address that goes with it, on an interface of this node or moved by a script; and
-//! what only farms have, `[[load_balancing]]` and `[farm]`.
+//! Parses the sections that determine how clients reach a module: `[[virtual_ip]]`, which is either
+//! added to a local interface or moved by a script, and the farm-only `[[load_balancing]]` and
+//! `[farm]`.
 
 use super::ModuleContext;
-use super::application::script;
+use super::application::read_script;
 use crate::config::read::{Section, Value};
 use crate::config::{
-    AddressScript, Affinity, Balance, Farm, LostAddress, ModuleKind, Protocol, VirtualIp, limits,
-    load, words,
+    AddressLossPolicy, AddressScript, Affinity, BalanceRule, Farm, ModuleKind, Protocol, VirtualIp,
+    limits, load, parse,
 };
 use std::net::IpAddr;
-use vip::farm::limits::{LOST_AFTER_RANGE, WEIGHT};
+use vip::farm::limits::{LOST_AFTER_RANGE, MAX_WEIGHT};
 
 pub(super) fn read(root: &Section<'_>, context: &ModuleContext<'_>) -> Vec<VirtualIp> {
     let mut addresses: Vec<VirtualIp> = Vec::new();
     for section in root.sections("virtual_ip") {
-        if let Some(address) = virtual_ip(&section, context, &addresses) {
+        if let Some(address) = read_virtual_ip(&section, context, &addresses) {
             addresses.push(address);
         }
     }
     addresses
 }
 
-fn virtual_ip(
+fn read_virtual_ip(
     section: &Section<'_>,
     context: &ModuleContext<'_>,
     earlier: &[VirtualIp],
 ) -> Option<VirtualIp> {
     let name = section.get("name").map_or(Some("address".into()), |value| {
-        value.checked(words::LABEL, words::is_label)
+        value.validated_text(parse::LABEL, parse::is_label)
     });
-    let expected = "an address with the length of its network's prefix, such as \"10.0.0.100/24\"";
-    let address = section.need("address", expected).and_then(|value| {
-        let (address, prefix) = value.parsed(expected, with_prefix)?;
+    let expected = "an address with a prefix length, such as \"10.0.0.100/24\"";
+    let address = section.require("address", expected).and_then(|value| {
+        let (address, prefix) = value.parse_with(expected, parse_cidr)?;
         let nodes = context.cluster.nodes.iter();
-        let own = nodes.filter(|node| {
+        let owners = nodes.filter(|node| {
             node.networks
                 .iter()
                 .any(|network| network.advertise == address || network.bind == address)
         });
-        for node in own {
-            value.unlike(format!(
-                "an address of its own: this one belongs to node {}",
+        for node in owners {
+            value.report_expected(format!(
+                "an unused address: this one belongs to node {}",
                 node.name
             ));
         }
         if earlier.iter().any(|other| other.address == address) {
-            value.unlike("every address once");
+            value.report_expected("no duplicate addresses");
         }
         Some((address, prefix))
     });
     let script = section.get("script").map(|value| {
         if context.kind != ModuleKind::Mirror {
-            value.unlike("no script: only a mirror's address can be a script's business");
+            value.report_expected("no script: only a mirror's address can be managed by a script");
         }
-        script(&value, context.folder)
+        read_script(&value, context.module_dir)
     });
-    let timeout = section
-        .get("script_timeout")
-        .map_or(Some(limits::ADDRESS_SCRIPT), |value| {
-            if script.is_none() {
-                value.unlike("no script_timeout without a script");
-            }
-            value.duration(false)
-        });
-    let of_interfaces = |value: &Value<'_>| {
+    let timeout =
+        section
+            .get("script_timeout")
+            .map_or(Some(limits::ADDRESS_SCRIPT_TIMEOUT), |value| {
+                if script.is_none() {
+                    value.report_expected("no script_timeout without a script");
+                }
+                value.duration(false)
+            });
+    let reject_with_script = |value: &Value<'_>| {
         if script.is_some() {
-            value.unlike("no such key beside `script`: the script decides where the address is");
+            value.report_expected(
+                "no such key together with `script`: the script manages the address",
+            );
         }
     };
     let interface = section
         .get("interface")
-        .inspect(of_interfaces)
-        .map(|value| value.checked(words::INTERFACE, words::is_interface));
-    let known = [
-        ("restore", LostAddress::Restore),
-        ("failover", LostAddress::Failover),
+        .inspect(reject_with_script)
+        .map(|value| value.validated_text(parse::INTERFACE, parse::is_interface));
+    let choices = [
+        ("restore", AddressLossPolicy::Restore),
+        ("failover", AddressLossPolicy::Failover),
     ];
-    let on_loss =
-        section
-            .get("on_loss")
-            .inspect(of_interfaces)
-            .map_or(Some(LostAddress::Restore), |value| {
-                let on_loss = value.word(&known);
-                if on_loss == Some(LostAddress::Failover) && context.kind != ModuleKind::Mirror {
-                    value.unlike("restore: only a mirror fails over");
-                }
-                on_loss
-            });
+    let on_loss = section.get("on_loss").inspect(reject_with_script).map_or(
+        Some(AddressLossPolicy::Restore),
+        |value| {
+            let on_loss = value.keyword(&choices);
+            if on_loss == Some(AddressLossPolicy::Failover) && context.kind != ModuleKind::Mirror {
+                value.report_expected("restore: only a mirror can fail over");
+            }
+            on_loss
+        },
+    );
     let reset_connections = section
         .get("reset_connections")
-        .inspect(of_interfaces)
+        .inspect(reject_with_script)
         .map_or(Some(true), |value| value.boolean());
-    section.finish();
+    section.report_unknown_keys();
     let (address, prefix) = address?;
     let script = match script {
         Some(file) => Some(AddressScript {
@@ -111,8 +114,8 @@ fn virtual_ip(
     })
 }
 
-/// `ADDRESS/PREFIX`.
-fn with_prefix(text: &str) -> Option<(IpAddr, u8)> {
+/// Parses `ADDRESS/PREFIX`.
+fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, prefix) = text.split_once('/')?;
     let (address, prefix): (IpAddr, u8) = (address.parse().ok()?, prefix.parse().ok()?);
     let longest = if address.is_ipv4() { 32 } else { 128 };
@@ -123,50 +126,50 @@ fn with_prefix(text: &str) -> Option<(IpAddr, u8)> {
 pub(super) fn read_farm(
     root: &Section<'_>,
     context: &ModuleContext<'_>,
-    addresses: bool,
+    has_addresses: bool,
 ) -> Option<Farm> {
     let sections = root.sections("load_balancing");
-    let mut balance: Vec<Balance> = Vec::new();
+    let mut balance: Vec<BalanceRule> = Vec::new();
     for section in &sections {
-        if let Some(rule) = rule(section, &balance) {
+        if let Some(rule) = read_rule(section, &balance) {
             balance.push(rule);
         }
     }
     let section = root.section("farm");
     let table = section.as_ref();
     let weights = table
-        .and_then(|farm| numbers(farm, "weights", context))
+        .and_then(|farm| per_node_numbers(farm, "weights", context))
         .unwrap_or_default();
-    let priorities = table.and_then(|farm| numbers(farm, "priorities", context));
+    let priorities = table.and_then(|farm| per_node_numbers(farm, "priorities", context));
     let lost_after = match table.and_then(|farm| farm.get("lost_after")) {
         Some(value) => value.duration(false).filter(|time| {
-            let sound = *time >= context.cluster.profile.pulse * 4;
-            if !sound {
-                value.unlike(
-                    "at least four pulses of the cluster's profile: one lost beat is no failure",
+            let is_valid = *time >= context.cluster.profile.heartbeat_interval * 4;
+            if !is_valid {
+                value.report_expected(
+                    "at least four heartbeat intervals (`pulse`) of the cluster's profile: one lost heartbeat is not a failure",
                 );
             }
-            sound
+            is_valid
         }),
         None => Some(context.cluster.profile.degrade.max(LOST_AFTER_RANGE[0])),
     };
-    let priorities = priorities.map(|set| chain(table, set, context));
+    let priorities = priorities.map(|set| validate_priorities(table, set, context));
     if let Some(farm) = table {
-        farm.finish();
+        farm.report_unknown_keys();
     }
-    if !sections.is_empty() && !addresses {
-        root.missing(
+    if !sections.is_empty() && !has_addresses {
+        root.report_missing(
             "virtual_ip",
-            "[[virtual_ip]]: without an address there is nothing to balance",
+            "[[virtual_ip]]: load balancing needs a virtual address",
         );
     }
     let weights: Vec<u32> = (0..context.nodes.len())
-        .map(|place| weights.get(place).copied().flatten().unwrap_or(1))
+        .map(|index| weights.get(index).copied().flatten().unwrap_or(1))
         .collect();
     if !weights.is_empty() && weights.iter().all(|weight| *weight == 0) {
-        root.missing(
+        root.report_missing(
             "farm.weights",
-            "a weight of more than 0 for at least one node",
+            "a weight greater than 0 for at least one node",
         );
     }
     let priorities = match priorities {
@@ -181,25 +184,26 @@ pub(super) fn read_farm(
     })
 }
 
-/// A table from nodes to numbers, in the order of the module's nodes.
-fn numbers(
+/// Parses a table that maps node names to numbers. The result is in the order of the module's
+/// nodes.
+fn per_node_numbers(
     farm: &Section<'_>,
     key: &'static str,
     context: &ModuleContext<'_>,
 ) -> Option<Vec<Option<u32>>> {
     let section = farm.section(key)?;
     let mut numbers = vec![None; context.nodes.len()];
-    for (name, value) in section.all() {
-        let place = context
+    for (name, value) in section.entries() {
+        let index = context
             .cluster
             .node(name)
             .and_then(|node| context.nodes.iter().position(|id| *id == node.id));
-        match place {
-            Some(place) => numbers[place] = value.number(0, WEIGHT),
-            // With unsound nodes nothing can be said about the names.
+        match index {
+            Some(index) => numbers[index] = value.number(0, MAX_WEIGHT),
+            // The node list is invalid, so the names cannot be checked.
             None if context.nodes.is_empty() => {}
-            None => value.wrong(
-                "a name that is none of the module's nodes",
+            None => value.report_error(
+                "a name that is not one of the module's nodes",
                 "the name of a node of this module",
             ),
         }
@@ -207,71 +211,71 @@ fn numbers(
     Some(numbers)
 }
 
-/// Every node has its own place in a chain.
-fn chain(
+/// Checks that every node has a priority and that all priorities are distinct.
+fn validate_priorities(
     farm: Option<&Section<'_>>,
     set: Vec<Option<u32>>,
     context: &ModuleContext<'_>,
 ) -> Option<Vec<u32>> {
-    let mut places: Vec<u32> = Vec::new();
+    let mut seen: Vec<u32> = Vec::new();
     for (id, priority) in context.nodes.iter().zip(&set) {
         let Some(priority) = priority else {
             let name = context.cluster.name_of(*id);
             farm.inspect(|farm| {
-                farm.missing(
+                farm.report_missing(
                     &format!("priorities.{name}"),
                     "a number for every node of the module",
                 )
             });
             return None;
         };
-        if !load::first(priority, &places, || {
+        if !load::check_unique(priority, &seen, || {
             if let Some(farm) = farm {
-                farm.wrong(
+                farm.report_error(
                     format!("the priority {priority} for two nodes"),
-                    "another priority for each node",
+                    "a different priority for each node",
                 );
             }
         }) {
             return None;
         }
-        places.push(*priority);
+        seen.push(*priority);
     }
-    Some(places)
+    Some(seen)
 }
 
-fn rule(section: &Section<'_>, earlier: &[Balance]) -> Option<Balance> {
-    let protocol = section.need("protocol", "tcp or udp");
+fn read_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<BalanceRule> {
+    let protocol = section.require("protocol", "tcp or udp");
     let protocol =
-        protocol.and_then(|value| value.word(&[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]));
+        protocol.and_then(|value| value.keyword(&[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]));
     let port = section
-        .need("port", "the port whose traffic is shared")
+        .require("port", "the port whose traffic is balanced")
         .and_then(|value| {
             let port = value.number(1, u16::MAX)?;
             if earlier
                 .iter()
                 .any(|rule| rule.port == port && Some(rule.protocol) == protocol)
             {
-                value.unlike("every port of a protocol once");
+                value.report_expected("each port at most once per protocol");
             }
             Some(port)
         });
-    let known = [
+    let choices = [
         ("client-ip", Affinity::ClientIp),
         ("client-port", Affinity::ClientPort),
     ];
     let affinity = section
         .get("affinity")
-        .map_or(Some(Affinity::ClientIp), |value| value.word(&known));
+        .map_or(Some(Affinity::ClientIp), |value| value.keyword(&choices));
     let name = section
         .get("name")
-        .map(|value| value.checked(words::LABEL, words::is_label));
-    section.finish();
+        .map(|value| value.validated_text(parse::LABEL, parse::is_label));
+    section.report_unknown_keys();
     let name = match name {
         Some(given) => given?,
         None => format!("port {}", port?),
     };
-    Some(Balance {
+    Some(BalanceRule {
         name,
         protocol: protocol?,
         port: port?,

@@ -1,10 +1,10 @@
-//! `[application]`, and what is executable; `[[check]]`: what is looked at, how often, and what follows.
+//! Parses `[application]` and `[[check]]`, and validates the executables that they name.
 
 use super::ModuleContext;
 use crate::config::read::{Section, Value};
 use crate::config::{
-    Application, Check, CheckKind, FailurePolicy, Launch, ModuleKind, Timing, VirtualIp, limits,
-    load, words,
+    Application, Check, CheckKind, CheckTiming, FailurePolicy, Launch, ModuleKind, VirtualIp,
+    limits, load, parse,
 };
 use std::fs::File;
 use std::io::Read;
@@ -13,27 +13,30 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const START: Duration = Duration::from_secs(60);
-const STOP: Duration = Duration::from_secs(60);
-const MAX_RESTARTS: usize = 3;
-const RESTART_WINDOW: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_MAX_RESTARTS: usize = 3;
+const DEFAULT_RESTART_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn read(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Application> {
-    let launch = launch(section, context);
-    let probe = section
-        .get("probe")
-        .map_or(Some(None), |value| script(&value, context.folder).map(Some));
+    let launch = read_launch(section, context);
+    let probe = section.get("probe").map_or(Some(None), |value| {
+        read_script(&value, context.module_dir).map(Some)
+    });
     let time = |key, default| {
         section
             .get(key)
             .map_or(Some(default), |value| value.duration(false))
     };
-    let (start_timeout, stop_timeout) = (time("start_timeout", START), time("stop_timeout", STOP));
+    let (start_timeout, stop_timeout) = (
+        time("start_timeout", DEFAULT_START_TIMEOUT),
+        time("stop_timeout", DEFAULT_STOP_TIMEOUT),
+    );
     let max_restarts = section
         .get("max_restarts")
-        .map_or(Some(MAX_RESTARTS), |value| value.number(0, 1000));
-    let restart_window = time("restart_window", RESTART_WINDOW);
-    section.finish();
+        .map_or(Some(DEFAULT_MAX_RESTARTS), |value| value.number(0, 1000));
+    let restart_window = time("restart_window", DEFAULT_RESTART_WINDOW);
+    section.report_unknown_keys();
     Some(Application {
         launch: launch?,
         probe: probe?,
@@ -44,42 +47,44 @@ pub(super) fn read(section: &Section<'_>, context: &ModuleContext<'_>) -> Option
     })
 }
 
-/// Exactly one of scripts, program and unit.
-fn launch(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Launch> {
+/// Parses the launch method, which must be exactly one of scripts, a program and a systemd unit.
+fn read_launch(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Launch> {
     let (start, stop) = (section.get("start"), section.get("stop"));
     let (run, unit) = (section.get("run"), section.get("unit"));
     let scripts = start.is_some() || stop.is_some();
-    let ways = usize::from(scripts) + usize::from(run.is_some()) + usize::from(unit.is_some());
-    let one = "exactly one of: start and stop (scripts), run (a program), unit (of systemd)";
-    if ways != 1 {
-        section.wrong(
-            if ways == 0 {
+    let method_count =
+        usize::from(scripts) + usize::from(run.is_some()) + usize::from(unit.is_some());
+    let expected =
+        "exactly one of: start and stop (scripts), run (a program), unit (a systemd unit)";
+    if method_count != 1 {
+        section.report_error(
+            if method_count == 0 {
                 "nothing to run"
             } else {
-                "more than one way to run it"
+                "more than one launch method"
             },
-            one,
+            expected,
         );
     }
-    // Each is looked at even if there are too many: all mistakes are told at once.
-    let start = start.map(|value| script(&value, context.folder));
-    let stop = stop.map(|value| script(&value, context.folder));
-    let run = run.map(|value| load::command(&value, context.folder));
-    let unit = unit.map(|value| self::unit(&value));
-    if ways != 1 {
+    // Validate each key even if there are too many, so that all errors are reported at once.
+    let start = start.map(|value| read_script(&value, context.module_dir));
+    let stop = stop.map(|value| read_script(&value, context.module_dir));
+    let run = run.map(|value| load::read_command(&value, context.module_dir));
+    let unit = unit.map(|value| self::read_unit(&value));
+    if method_count != 1 {
         return None;
     }
-    if let Some(words) = run {
-        return words.map(Launch::Run);
+    if let Some(argv) = run {
+        return argv.map(Launch::Run);
     }
     if let Some(unit) = unit {
         return unit.map(Launch::Unit);
     }
     for (key, given) in [("start", &start), ("stop", &stop)] {
         if given.is_none() {
-            section.missing(
+            section.report_missing(
                 key,
-                "an executable in the module's folder: start and stop go together",
+                "an executable in the module's directory: start and stop must both be set",
             );
         }
     }
@@ -89,44 +94,42 @@ fn launch(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Launch> 
     })
 }
 
-/// An executable in the module's folder.
-pub(super) fn script(value: &Value<'_>, folder: &Path) -> Option<PathBuf> {
-    let path = folder.join(value.checked(
-        "the name of an executable in the module's folder",
-        load::is_below,
+/// Validates the name of an executable in the module's directory and returns its path.
+pub(super) fn read_script(value: &Value<'_>, module_dir: &Path) -> Option<PathBuf> {
+    let path = module_dir.join(value.validated_text(
+        "the name of an executable in the module's directory",
+        load::is_contained_path,
     )?);
     match std::fs::metadata(&path) {
-        Ok(metadata) if !metadata.is_file() => value.wrong(
-            format!("{}, which is no regular file", path.display()),
+        Ok(metadata) if !metadata.is_file() => value.report_error(
+            format!("{}, which is not a regular file", path.display()),
             "a script",
         ),
         Ok(metadata) if metadata.mode() & 0o100 == 0 => {
-            value.wrong(
+            value.report_error(
                 format!("{}, which is not executable", path.display()),
                 format!("an executable file (chmod 755 {})", path.display()),
             );
         }
-        Ok(_) if is_from_windows(&path) => value.wrong(
+        Ok(_) if has_crlf_shebang(&path) => value.report_error(
             format!(
-                "{}, whose lines end as on Windows: its interpreter would not be found",
+                "{}, which has Windows line endings: its interpreter would not be found",
                 path.display()
             ),
-            format!(
-                "lines that end as on Linux (sed -i 's/\\r$//' {})",
-                path.display()
-            ),
+            format!("Unix line endings (sed -i 's/\\r$//' {})", path.display()),
         ),
         Ok(_) => return Some(path),
-        Err(error) => value.wrong(
+        Err(error) => value.report_error(
             format!("no {} ({error})", path.display()),
-            "an executable file in the module's folder",
+            "an executable file in the module's directory",
         ),
     }
     None
 }
 
-/// The kernel takes the sign before the end of the first line for a part of the interpreter's name.
-fn is_from_windows(script: &Path) -> bool {
+/// Returns true if the `#!` line ends in a carriage return, which the kernel treats as part of the
+/// interpreter's name.
+fn has_crlf_shebang(script: &Path) -> bool {
     let mut head = Vec::new();
     let read = File::open(script).and_then(|file| file.take(256).read_to_end(&mut head));
     read.is_ok()
@@ -137,10 +140,10 @@ fn is_from_windows(script: &Path) -> bool {
             .is_some_and(|line| line.ends_with(b"\r"))
 }
 
-/// A unit's name with its type.
-pub(super) fn unit(value: &Value<'_>) -> Option<String> {
-    value.checked(
-        "the name of a unit with its type, such as \"postgresql.service\"",
+/// Parses the name of a systemd unit, including its type suffix.
+pub(super) fn read_unit(value: &Value<'_>) -> Option<String> {
+    value.validated_text(
+        "a unit name with its type suffix, such as \"postgresql.service\"",
         |text| {
             let plain = |c: char| {
                 c.is_ascii_alphanumeric() || matches!(c, ':' | '-' | '_' | '.' | '\\' | '@')
@@ -153,11 +156,11 @@ pub(super) fn unit(value: &Value<'_>) -> Option<String> {
     )
 }
 
-const INTERVAL: Duration = Duration::from_secs(5);
-const TIMEOUT: Duration = Duration::from_secs(3);
+const DEFAULT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Keys of all kinds, with the kinds that have them.
-const KEYS: [(&str, &[CheckKindName]); 11] = [
+/// The kind-specific keys of a check, each with the kinds that accept it.
+const KIND_KEYS: [(&str, &[CheckKindName]); 11] = [
     ("port", &[CheckKindName::Tcp]),
     ("address", &[CheckKindName::Tcp, CheckKindName::Ping]),
     ("interface", &[CheckKindName::Interface]),
@@ -194,72 +197,76 @@ const KINDS: [(&str, CheckKindName); 8] = [
     ("module", CheckKindName::Module),
 ];
 
-/// The checks that are sound; `runs`: the module has an application.
+/// Returns the valid checks. `has_application` is true if the module has an `[application]`.
 pub(super) fn read_checks(
     root: &Section<'_>,
     context: &ModuleContext<'_>,
     module: (&str, &[VirtualIp]),
-    runs: bool,
+    has_application: bool,
 ) -> Vec<Check> {
     let mut checks: Vec<Check> = Vec::new();
     for section in root.sections("check") {
         let names: Vec<String> = checks.iter().map(|check| check.name.clone()).collect();
-        if let Some(check) = check(&section, context, module, runs, &names) {
+        if let Some(check) = read_check(&section, context, module, has_application, &names) {
             checks.push(check);
         }
     }
     checks
 }
 
-fn check(
+fn read_check(
     section: &Section<'_>,
     context: &ModuleContext<'_>,
     module: (&str, &[VirtualIp]),
-    runs: bool,
+    has_application: bool,
     earlier: &[String],
 ) -> Option<Check> {
-    let word = section
-        .need(
+    let kind_name = section
+        .require(
             "kind",
             "tcp, ping, interface, process, http, unit, script or module",
         )
         .and_then(|value| {
-            let kind = value.word(&KINDS)?;
+            let kind = value.keyword(&KINDS)?;
             KINDS.iter().find(|(_, other)| *other == kind).copied()
         });
     let name = match section.get("name") {
-        Some(value) => value.checked(words::LABEL, words::is_label).filter(|name| {
-            load::first(name, earlier, || {
-                value.unlike("a name that no other check of this module has")
-            })
-        }),
-        None => word.map(|(word, _)| word.to_owned()).filter(|name| {
-            load::first(name, earlier, || {
-                section.missing(
-                    "name",
-                    "a name, since another check is already called by its kind",
-                )
-            })
-        }),
+        Some(value) => value
+            .validated_text(parse::LABEL, parse::is_label)
+            .filter(|name| {
+                load::check_unique(name, earlier, || {
+                    value.report_expected("a name that no other check of this module has")
+                })
+            }),
+        None => kind_name
+            .map(|(kind_name, _)| kind_name.to_owned())
+            .filter(|name| {
+                load::check_unique(name, earlier, || {
+                    section.report_missing(
+                        "name",
+                        "a name, because another check of this kind already has the default name",
+                    )
+                })
+            }),
     };
-    let timing = timing(section);
-    let on_failure = on_failure(section, context, runs);
-    let kind = match word {
-        Some((word, kind)) => {
-            for (key, _) in KEYS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
-                section.refuse(
+    let timing = read_timing(section);
+    let on_failure = read_failure_policy(section, context, has_application);
+    let kind = match kind_name {
+        Some((kind_name, kind)) => {
+            for (key, _) in KIND_KEYS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
+                section.reject_keys(
                     &[key],
-                    &format!("none: a check of kind {word} has no such key"),
+                    &format!("no such key in a check of kind {kind_name}"),
                 );
             }
-            target(section, context, module, kind)
+            read_check_kind(section, context, module, kind)
         }
         None => {
-            KEYS.iter().for_each(|(key, _)| drop(section.get(key)));
+            KIND_KEYS.iter().for_each(|(key, _)| drop(section.get(key)));
             None
         }
     };
-    section.finish();
+    section.report_unknown_keys();
     Some(Check {
         name: name?,
         kind: kind?,
@@ -268,7 +275,7 @@ fn check(
     })
 }
 
-fn target(
+fn read_check_kind(
     section: &Section<'_>,
     context: &ModuleContext<'_>,
     (module, ips): (&str, &[VirtualIp]),
@@ -276,19 +283,19 @@ fn target(
 ) -> Option<CheckKind> {
     let label = |key, expected: &str| {
         section
-            .need(key, expected)
-            .and_then(|value| value.checked(expected, words::is_label))
+            .require(key, expected)
+            .and_then(|value| value.validated_text(expected, parse::is_label))
     };
     match kind {
         CheckKindName::Tcp => {
             let expected = "an IP address and a port, such as \"10.0.0.100:5432\"";
             if let Some(port) = section.get("port") {
-                section.refuse(
+                section.reject_keys(
                     &["address"],
-                    "none: `port` means the module's own addresses",
+                    "no such key together with `port`, which selects the module's virtual addresses",
                 );
                 if ips.is_empty() {
-                    port.unlike("an `address` instead: the module has no [[virtual_ip]]");
+                    port.report_expected("an `address` instead: the module has no [[virtual_ip]]");
                 }
                 let port = port.number(1, u16::MAX)?;
                 return Some(CheckKind::Tcp {
@@ -298,8 +305,8 @@ fn target(
                         .collect(),
                 });
             }
-            let address = section.need("address", expected)?;
-            let address = address.parsed(expected, |text| {
+            let address = section.require("address", expected)?;
+            let address = address.parse_with(expected, |text| {
                 text.parse::<SocketAddr>()
                     .ok()
                     .filter(|address| address.port() > 0)
@@ -309,12 +316,12 @@ fn target(
             })
         }
         CheckKindName::Ping => Some(CheckKind::Ping {
-            address: load::host(&section.need("address", "the IP address that is pinged")?)?,
+            address: load::read_host(&section.require("address", "the IP address to ping")?)?,
         }),
         CheckKindName::Interface => {
-            let value = section.need("interface", words::INTERFACE)?;
+            let value = section.require("interface", parse::INTERFACE)?;
             Some(CheckKind::Interface {
-                interface: value.checked(words::INTERFACE, words::is_interface)?,
+                interface: value.validated_text(parse::INTERFACE, parse::is_interface)?,
             })
         }
         CheckKindName::Process => {
@@ -331,14 +338,14 @@ fn target(
             let status = section.get("status").map(|value| value.number(100, 599));
             let contains = section
                 .get("contains")
-                .map(|value| value.text("text in quotes").map(str::to_owned));
+                .map(|value| value.text("a quoted string").map(str::to_owned));
             let url = section
-                .need("url", "a URL that begins with http://")
+                .require("url", "a URL that begins with http://")
                 .and_then(|value| {
-                    load::url(
+                    load::read_url(
                         &value,
                         &["http://"],
-                        "a URL that begins with http:// (https is not built)",
+                        "a URL that begins with http:// (https is not supported)",
                     )
                 });
             Some(CheckKind::Http {
@@ -348,38 +355,44 @@ fn target(
             })
         }
         CheckKindName::Unit => Some(CheckKind::Unit {
-            unit: unit(&section.need("unit", "the name of a unit of systemd")?)?,
+            unit: read_unit(&section.require("unit", "the name of a systemd unit")?)?,
         }),
         CheckKindName::Script => {
-            let value =
-                section.need("script", "the name of an executable in the module's folder")?;
+            let value = section.require(
+                "script",
+                "the name of an executable in the module's directory",
+            )?;
             Some(CheckKind::Script {
-                script: script(&value, context.folder)?,
+                script: read_script(&value, context.module_dir)?,
             })
         }
         CheckKindName::Module => {
-            let value = section.need("module", "the name of another module")?;
+            let value = section.require("module", "the name of another module")?;
             Some(CheckKind::Module {
-                module: super::other_module(&value, module, context.folder)?,
+                module: super::other_module(&value, module, context.module_dir)?,
             })
         }
     }
 }
 
-fn timing(section: &Section<'_>) -> Option<Timing> {
-    let time = |key, default, zero| {
+fn read_timing(section: &Section<'_>) -> Option<CheckTiming> {
+    let time = |key, default, allow_zero| {
         section
             .get(key)
-            .map_or(Some(default), |value| value.duration(zero))
+            .map_or(Some(default), |value| value.duration(allow_zero))
     };
     let times = |key, default| {
-        section
-            .get(key)
-            .map_or(Some(default), |value| value.number(1, limits::ROW))
+        section.get(key).map_or(Some(default), |value| {
+            value.number(1, limits::MAX_CONSECUTIVE_CHECKS)
+        })
     };
     let (interval, timeout) = (
-        time("interval", INTERVAL, false),
-        time("timeout", TIMEOUT.min(interval_of(section)), false),
+        time("interval", DEFAULT_CHECK_INTERVAL, false),
+        time(
+            "timeout",
+            DEFAULT_CHECK_TIMEOUT.min(peek_interval(section)),
+            false,
+        ),
     );
     let (rise, fall) = (times("rise", 1), times("fall", 2));
     let grace = time("grace", Duration::ZERO, true);
@@ -387,9 +400,9 @@ fn timing(section: &Section<'_>) -> Option<Timing> {
         && timeout > interval
         && let Some(value) = section.get("timeout")
     {
-        value.unlike("at most the interval: a check ends before it is started again");
+        value.report_expected("at most the interval: a check must finish before its next run");
     }
-    Some(Timing {
+    Some(CheckTiming {
         interval: interval?,
         timeout: timeout?,
         rise: rise?,
@@ -398,20 +411,22 @@ fn timing(section: &Section<'_>) -> Option<Timing> {
     })
 }
 
-/// A shorter interval shortens the timeout that nobody set.
-fn interval_of(section: &Section<'_>) -> Duration {
+/// Returns the check's interval without reporting errors. The default timeout is capped at this
+/// value.
+fn peek_interval(section: &Section<'_>) -> Duration {
     let set = section
         .get("interval")
-        .and_then(|value| value.quiet(words::duration));
-    set.filter(|time| !time.is_zero()).unwrap_or(INTERVAL)
+        .and_then(|value| value.parse_silently(parse::duration));
+    set.filter(|time| !time.is_zero())
+        .unwrap_or(DEFAULT_CHECK_INTERVAL)
 }
 
-fn on_failure(
+fn read_failure_policy(
     section: &Section<'_>,
     context: &ModuleContext<'_>,
-    runs: bool,
+    has_application: bool,
 ) -> Option<FailurePolicy> {
-    let known = [
+    let choices = [
         ("restart", FailurePolicy::Restart),
         ("failover", FailurePolicy::Failover),
         ("stop", FailurePolicy::Stop),
@@ -419,25 +434,25 @@ fn on_failure(
         ("log", FailurePolicy::Log),
     ];
     let Some(value) = section.get("on_failure") else {
-        if !runs {
-            section.missing(
+        if !has_application {
+            section.report_missing(
                 "on_failure",
-                "failover, stop, wait or log: without [application] nothing can be restarted",
+                "failover, stop, wait or log: there is no [application] to restart",
             );
             return None;
         }
         return Some(FailurePolicy::Restart);
     };
-    let action = value.word(&known)?;
+    let action = value.keyword(&choices)?;
     match (action, context.kind) {
-        (FailurePolicy::Restart, _) if !runs => value
-            .unlike("failover, stop, wait or log: without [application] nothing can be restarted"),
+        (FailurePolicy::Restart, _) if !has_application => value
+            .report_expected("failover, stop, wait or log: there is no [application] to restart"),
         (FailurePolicy::Failover, ModuleKind::Service) => {
-            value.unlike("restart, stop, wait or log: a service has no other node")
+            value.report_expected("restart, stop, wait or log: a service has no other node")
         }
         (FailurePolicy::Failover, ModuleKind::Farm) => {
-            value.unlike(
-                "restart, stop, wait or log: in a farm the other servers take over by themselves",
+            value.report_expected(
+                "restart, stop, wait or log: in a farm, the other servers take over automatically",
             );
         }
         _ => return Some(action),

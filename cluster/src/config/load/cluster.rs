@@ -1,50 +1,58 @@
-//! `cluster.toml`.
+//! Parses `cluster.toml`.
 
-use super::{command, file, host, transpose};
+use super::{read_command, read_host, read_path, transpose};
 use crate::NodeId;
 use crate::config::load;
 use crate::config::read::{Section, Value};
 use crate::config::{
     Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls, limits,
-    words,
+    parse,
 };
 use crate::heartbeat::Profile;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-/// The port of a witness, unless given.
+/// The default port of a witness.
 const WITNESS_PORT: u16 = 7409;
-/// The port of a member of etcd, unless given.
+/// The default port of an etcd member.
 const ETCD_PORT: u16 = 2379;
-/// Longest run of a fencing command, unless given.
+/// The default timeout of the fence agent.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default of `[fence] delay`: enough for a typical BMC to cut the power.
 const FENCE_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) fn read(root: &Section<'_>, dir: &Path, digest: String) -> Option<Cluster> {
-    load::schema(root);
+    load::check_schema(root);
     let name = root
-        .need("name", "a name")
-        .and_then(|value| value.checked(words::NAME, words::is_name));
-    let key_file = root.need(
+        .require("name", "a name")
+        .and_then(|value| value.validated_text(parse::NAME, parse::is_name));
+    let key_file = root.require(
         "key_file",
-        "the file made by `understudy keygen`, the same on all nodes",
+        "the file created by `understudy keygen`, identical on all nodes",
     );
-    let key_file = key_file.and_then(|value| file(&value, dir));
-    let profile = profile(root);
-    let nodes = nodes(root);
-    let quorum = root.section("quorum").map(|section| quorum(&section, dir));
+    let key_file = key_file.and_then(|value| read_path(&value, dir));
+    let profile = read_profile(root);
+    let nodes = read_nodes(root);
+    let quorum = root
+        .section("quorum")
+        .map(|section| read_quorum(&section, dir));
     let ports = root
         .section("ports")
-        .map_or(Some(Ports::default()), |section| ports(&section));
+        .map_or(Some(Ports::default()), |section| read_ports(&section));
     let http = root
         .section("http")
-        .map_or(Some(Http::default()), |section| http(&section, dir, ports));
-    let fence = root.section("fence").map(|section| fence(&section, dir));
+        .map_or(Some(Http::default()), |section| {
+            read_http(&section, dir, ports)
+        });
+    let fence = root
+        .section("fence")
+        .map(|section| read_fence(&section, dir));
     let notify = root
         .section("notify")
-        .map_or(Some(Notify::default()), |section| notify(&section, dir));
+        .map_or(Some(Notify::default()), |section| {
+            read_notify(&section, dir)
+        });
     Some(Cluster {
         name: name?,
         key_file: key_file?,
@@ -59,108 +67,111 @@ pub(super) fn read(root: &Section<'_>, dir: &Path, digest: String) -> Option<Clu
     })
 }
 
-fn profile(root: &Section<'_>) -> Option<Profile> {
-    let known = ["lan", "virtual", "wan", "fast"].map(|word| (word, word));
-    let word = root
+fn read_profile(root: &Section<'_>) -> Option<Profile> {
+    let choices =
+        ["lan", "virtual", "wan", "fast"].map(|profile_name| (profile_name, profile_name));
+    let profile_name = root
         .get("profile")
-        .map_or(Some("lan"), |value| value.word(&known));
-    let mut profile = word.and_then(Profile::named).unwrap_or(Profile::LAN);
+        .map_or(Some("lan"), |value| value.keyword(&choices));
+    let mut profile = profile_name
+        .and_then(Profile::from_name)
+        .unwrap_or(Profile::LAN);
     let Some(times) = root.section("times") else {
-        return word.map(|_| profile);
+        return profile_name.map(|_| profile);
     };
     let fields: [(&'static str, &mut Duration); 10] = [
-        ("pulse", &mut profile.pulse),
+        ("pulse", &mut profile.heartbeat_interval),
         ("degrade", &mut profile.degrade),
         ("promote", &mut profile.promote),
-        ("patience", &mut profile.patience),
+        ("patience", &mut profile.peer_timeout),
         ("resend", &mut profile.resend),
         ("witness_away", &mut profile.witness_away),
-        ("witness_pulse", &mut profile.witness_pulse),
-        ("look", &mut profile.look),
-        ("hold", &mut profile.hold),
+        ("witness_pulse", &mut profile.witness_poll_interval),
+        ("look", &mut profile.startup_wait),
+        ("hold", &mut profile.suspend_timeout),
         ("settle", &mut profile.settle),
     ];
-    let mut sound = true;
+    let mut is_valid = true;
     for (key, time) in fields {
         if let Some(value) = times.get(key) {
             match value.duration(false) {
                 Some(set) => *time = set,
-                None => sound = false,
+                None => is_valid = false,
             }
         }
     }
-    times.finish();
-    // Times that could not be read would be judged by the profile's, which nobody wrote.
-    if sound && let Some(fault) = profile.fault() {
-        times.wrong(
-            format!("times that do not go together ({fault})"),
-            "times in proportion, as every profile has them",
+    times.report_unknown_keys();
+    // Skip the consistency check after a parse error, because it would use profile defaults that
+    // the operator did not write.
+    if is_valid && let Some(fault) = profile.validation_error() {
+        times.report_error(
+            format!("inconsistent timings ({fault})"),
+            "timings in the same proportions as in the built-in profiles",
         );
     }
-    word.map(|_| profile)
+    profile_name.map(|_| profile)
 }
 
-fn nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
+fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
     let sections = root.sections("node");
     if sections.is_empty() {
-        root.missing(
+        root.report_missing(
             "node",
             "[[node]] with name and addresses, once for each node",
         );
     }
-    if sections.len() > limits::NODES {
-        root.wrong(
+    if sections.len() > limits::MAX_NODES {
+        root.report_error(
             format!("{} nodes", sections.len()),
-            format!("at most {}", limits::NODES),
+            format!("at most {}", limits::MAX_NODES),
         );
         return None;
     }
     let mut nodes: Vec<NodeConfig> = Vec::new();
     let mut taken: Vec<IpAddr> = Vec::new();
-    let mut whole = true;
-    for (place, section) in sections.iter().enumerate() {
-        let name = section.need("name", "the node's name").and_then(|value| {
-            let name = value.checked(words::NAME, words::is_name)?;
-            let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
-            load::first(&name, &names, || {
-                value.unlike("a name that no other node has")
-            })
-            .then_some(name)
-        });
-        let addresses = section.need(
-            "addresses",
-            "the node's IP addresses in the order of networks",
-        );
+    let mut all_valid = true;
+    for (index, section) in sections.iter().enumerate() {
+        let name = section
+            .require("name", "the node's name")
+            .and_then(|value| {
+                let name = value.validated_text(parse::NAME, parse::is_name)?;
+                let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
+                load::check_unique(&name, &names, || {
+                    value.report_expected("a name that no other node has")
+                })
+                .then_some(name)
+            });
+        let addresses = section.require("addresses", "the node's IP addresses, in network order");
         let networks = addresses.and_then(|value| {
-            let networks = networks(&value, &mut taken)?;
-            alike(&value, &networks, nodes.first()).then_some(networks)
+            let networks = read_networks(&value, &mut taken)?;
+            check_networks_match(&value, &networks, nodes.first()).then_some(networks)
         });
         let serial = section
             .get("serial")
             .map_or(Some(0), |value| value.number(0, u32::MAX));
-        section.finish();
+        section.report_unknown_keys();
         match (name, networks, serial) {
             (Some(name), Some(networks), Some(serial)) => nodes.push(NodeConfig {
-                id: NodeId(place as u16),
+                id: NodeId(index as u16),
                 name,
                 networks,
                 serial,
             }),
-            _ => whole = false,
+            _ => all_valid = false,
         }
     }
-    whole.then_some(nodes)
+    all_valid.then_some(nodes)
 }
 
-/// A node's networks; `taken` are all addresses so far.
-fn networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Network>> {
+/// Parses a node's networks. `taken` contains all addresses seen so far.
+fn read_networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Network>> {
     let list = value.list()?;
     let mut networks = Vec::new();
     for item in &list {
         let network = if item.is_table() {
-            item.section().and_then(|section| network(&section))
+            item.section().and_then(|section| read_network(&section))
         } else {
-            host(item).map(|address| Network {
+            read_host(item).map(|address| Network {
                 bind: address,
                 advertise: address,
                 heartbeat: true,
@@ -168,44 +179,47 @@ fn networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Network>> 
             })
         };
         let Some(network) = network else { continue };
-        if load::first(&network.advertise, taken, || {
-            item.unlike("an address that appears once: every node and network has its own")
+        if load::check_unique(&network.advertise, taken, || {
+            item.report_expected("a unique address: each node needs its own on each network")
         }) {
             taken.push(network.advertise);
             networks.push(network);
         }
     }
-    if !(1..=limits::NETWORKS).contains(&list.len()) {
-        value.wrong(
+    if !(1..=limits::MAX_NETWORKS).contains(&list.len()) {
+        value.report_error(
             format!("{} addresses", list.len()),
-            format!("1 to {}", limits::NETWORKS),
+            format!("1 to {}", limits::MAX_NETWORKS),
         );
         return None;
     }
     (networks.len() == list.len()).then_some(networks)
 }
 
-fn network(section: &Section<'_>) -> Option<Network> {
-    let advertise = section.get("advertise").map(|value| host(&value));
-    let bind = section.get("bind").map(|value| host(&value));
+fn read_network(section: &Section<'_>) -> Option<Network> {
+    let advertise = section.get("advertise").map(|value| read_host(&value));
+    let bind = section.get("bind").map(|value| read_host(&value));
     if advertise.is_none() && bind.is_none() {
-        section.missing("bind", "the address where the node listens");
+        section.report_missing("bind", "the address on which the node listens");
     }
     let (mut heartbeat, mut replication) = (true, true);
     if let Some(value) = section.get("roles") {
-        let known = [("heartbeat", 0), ("replication", 1)];
+        let choices = [("heartbeat", 0), ("replication", 1)];
         let list = value.list()?;
-        let roles: Vec<i32> = list.iter().filter_map(|role| role.word(&known)).collect();
+        let roles: Vec<i32> = list
+            .iter()
+            .filter_map(|role| role.keyword(&choices))
+            .collect();
         (heartbeat, replication) = (roles.contains(&0), roles.contains(&1));
         if list.is_empty() {
-            value.wrong("no role", "\"heartbeat\", \"replication\" or both");
+            value.report_error("no role", "\"heartbeat\", \"replication\" or both");
         }
         if roles.len() < list.len() {
-            section.finish();
+            section.report_unknown_keys();
             return None;
         }
     }
-    section.finish();
+    section.report_unknown_keys();
     let bind = bind.or(advertise)??;
     Some(Network {
         bind,
@@ -215,12 +229,17 @@ fn network(section: &Section<'_>) -> Option<Network> {
     })
 }
 
-/// A network has two ends that are alike: what the first node says of its networks holds for all.
-fn alike(value: &Value<'_>, networks: &[Network], first: Option<&NodeConfig>) -> bool {
+/// Checks that both roles are covered and that the networks match the first node's in number,
+/// address family and roles.
+fn check_networks_match(
+    value: &Value<'_>,
+    networks: &[Network],
+    first: Option<&NodeConfig>,
+) -> bool {
     if !networks.iter().any(|network| network.heartbeat)
         || !networks.iter().any(|network| network.replication)
     {
-        value.wrong(
+        value.report_error(
             "networks that lack a role",
             "at least one with the role heartbeat and one with replication",
         );
@@ -229,28 +248,28 @@ fn alike(value: &Value<'_>, networks: &[Network], first: Option<&NodeConfig>) ->
     let Some(first) = first else { return true };
     if first.networks.len() != networks.len() {
         let expected = format!(
-            "{} as node {} has: one for each network, in the same order",
+            "{}, like node {}: one for each network, in the same order",
             first.networks.len(),
             first.name
         );
-        value.wrong(format!("{} addresses", networks.len()), expected);
+        value.report_error(format!("{} addresses", networks.len()), expected);
         return false;
     }
-    for (place, (ours, theirs)) in networks.iter().zip(&first.networks).enumerate() {
+    for (index, (ours, theirs)) in networks.iter().zip(&first.networks).enumerate() {
         if ours.advertise.is_ipv4() != theirs.advertise.is_ipv4() {
-            value.wrong(
-                format!("{} as number {}", ours.advertise, place + 1),
+            value.report_error(
+                format!("{} at position {}", ours.advertise, index + 1),
                 format!(
-                    "an address of the family of {} (node {}): the order of networks is the same on all nodes",
+                    "an address of the same family as {} (node {}): networks must be in the same order on all nodes",
                     theirs.advertise, first.name
                 ),
             );
             return false;
         }
         if (ours.heartbeat, ours.replication) != (theirs.heartbeat, theirs.replication) {
-            value.wrong(
-                format!("other roles of network {}", place + 1),
-                format!("those that node {} gives it", first.name),
+            value.report_error(
+                format!("different roles for network {}", index + 1),
+                format!("the same roles as on node {}", first.name),
             );
             return false;
         }
@@ -263,22 +282,22 @@ enum QuorumKindName {
     Witness,
     Tiebreaker,
     Etcd,
-    Nobody,
+    NoQuorum,
 }
 
-fn quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
-    let known = [
+fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
+    let choices = [
         ("witness", QuorumKindName::Witness),
         ("tiebreaker", QuorumKindName::Tiebreaker),
         ("etcd", QuorumKindName::Etcd),
-        ("none", QuorumKindName::Nobody),
+        ("none", QuorumKindName::NoQuorum),
     ];
     let kind = section
-        .need("kind", "witness, etcd, tiebreaker or none")
-        .and_then(|value| value.word(&known));
+        .require("kind", "witness, etcd, tiebreaker or none")
+        .and_then(|value| value.keyword(&choices));
     let quorum = match kind {
         None => {
-            // What belongs here depends on the kind: the rest cannot be judged.
+            // The valid keys depend on the kind, so the rest cannot be validated.
             for key in [
                 "address",
                 "key_file",
@@ -294,65 +313,65 @@ fn quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
             None
         }
         Some(QuorumKindName::Etcd) => {
-            section.refuse(&["address"], "endpoints: the addresses of all members");
-            section.refuse(
+            section.reject_keys(&["address"], "endpoints: the addresses of all members");
+            section.reject_keys(
                 &["key_file"],
                 "ca, certificate and key, or user and password_file",
             );
-            etcd(section, dir).map(Quorum::Etcd)
+            read_etcd(section, dir).map(Quorum::Etcd)
         }
-        Some(QuorumKindName::Nobody) => {
-            section.refuse(&["address", "key_file"], "none: nobody is asked");
-            Some(Quorum::Nobody)
+        Some(QuorumKindName::NoQuorum) => {
+            section.reject_keys(&["address", "key_file"], "no such key with kind none");
+            Some(Quorum::Disabled)
         }
         Some(QuorumKindName::Tiebreaker) => {
             let address = section
-                .need(
-                    "address",
-                    "the address that is pinged, usually the router's",
-                )
-                .and_then(|value| host(&value));
-            section.refuse(&["key_file"], "none: a tiebreaker is only pinged");
+                .require("address", "the address to ping, usually the router's")
+                .and_then(|value| read_host(&value));
+            section.reject_keys(&["key_file"], "no such key: a tiebreaker is only pinged");
             address.map(|address| Quorum::Tiebreaker { address })
         }
         Some(QuorumKindName::Witness) => {
             let address = section
-                .need("address", "where `understudy witness` listens")
-                .and_then(|value| listener(&value, WITNESS_PORT));
-            let key_file = section.need(
+                .require(
+                    "address",
+                    "the address on which `understudy witness` listens",
+                )
+                .and_then(|value| read_server_address(&value, WITNESS_PORT));
+            let key_file = section.require(
                 "key_file",
-                "a key file of its own: it authorises voting and nothing else",
+                "a separate key file, which authorises only voting",
             );
-            let key_file = key_file.and_then(|value| file(&value, dir));
+            let key_file = key_file.and_then(|value| read_path(&value, dir));
             address
                 .zip(key_file)
                 .map(|(address, key_file)| Quorum::Witness { address, key_file })
         }
     };
-    section.finish();
+    section.report_unknown_keys();
     quorum
 }
 
-fn etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
+fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     let endpoints =
-        section.need("endpoints", "the addresses of all members, such as [\"10.0.0.7:2379\", \"10.0.0.8:2379\", \"10.0.0.9:2379\"]");
+        section.require("endpoints", "the addresses of all members, such as [\"10.0.0.7:2379\", \"10.0.0.8:2379\", \"10.0.0.9:2379\"]");
     let endpoints = endpoints.and_then(|value| {
         let list = value.list()?;
-        if !(1..=limits::ETCD).contains(&list.len()) {
-            value.wrong(
+        if !(1..=limits::MAX_ETCD_ENDPOINTS).contains(&list.len()) {
+            value.report_error(
                 format!("{} members", list.len()),
-                format!("1 to {}", limits::ETCD),
+                format!("1 to {}", limits::MAX_ETCD_ENDPOINTS),
             );
         }
         let members: Vec<SocketAddr> = list
             .iter()
-            .filter_map(|member| listener(member, ETCD_PORT))
+            .filter_map(|member| read_server_address(member, ETCD_PORT))
             .collect();
         (members.len() == list.len()).then_some(members)
     });
-    let path = |key| section.get(key).map(|value| file(&value, dir));
+    let path = |key| section.get(key).map(|value| read_path(&value, dir));
     let ca = path("ca");
-    let identity = both(
+    let identity = both_or_neither(
         section,
         ["certificate", "key"],
         path("certificate"),
@@ -360,15 +379,15 @@ fn etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     );
     let user = section
         .get("user")
-        .map(|value| value.checked("the name of a user of etcd", |text| !text.is_empty()));
-    let login = both(
+        .map(|value| value.validated_text("the name of an etcd user", |text| !text.is_empty()));
+    let login = both_or_neither(
         section,
         ["user", "password_file"],
         user,
         path("password_file"),
     );
     if ca.is_none() && (matches!(identity, Some(Some(_))) || matches!(login, Some(Some(_)))) {
-        section.missing("ca", "the certificate that vouches for the members: with it TLS is spoken, and a password is not sent without");
+        section.report_missing("ca", "the CA certificate of the members: it enables TLS, and credentials are never sent without TLS");
         return None;
     }
     Some(Etcd {
@@ -379,8 +398,8 @@ fn etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     })
 }
 
-/// Two keys that are there together, or not at all.
-fn both<T, U>(
+/// Validates two keys that must be either both present or both absent.
+fn both_or_neither<T, U>(
     section: &Section<'_>,
     keys: [&str; 2],
     one: Option<Option<T>>,
@@ -390,7 +409,7 @@ fn both<T, U>(
         (None, None) => Some(None),
         (Some(one), Some(other)) => one.zip(other).map(Some),
         (one, _) => {
-            section.missing(
+            section.report_missing(
                 keys[usize::from(one.is_some())],
                 &format!("{} and {} together", keys[0], keys[1]),
             );
@@ -399,9 +418,9 @@ fn both<T, U>(
     }
 }
 
-/// Where somebody listens.
-fn listener(value: &Value<'_>, port: u16) -> Option<SocketAddr> {
-    let address: SocketAddr = value.parsed(
+/// Parses a server address, with `port` as the default port.
+fn read_server_address(value: &Value<'_>, port: u16) -> Option<SocketAddr> {
+    let address: SocketAddr = value.parse_with(
         &format!("an IP address and a port, such as \"10.0.0.9:{port}\""),
         |text| {
             text.parse().ok().or_else(|| {
@@ -412,13 +431,13 @@ fn listener(value: &Value<'_>, port: u16) -> Option<SocketAddr> {
         },
     )?;
     if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
-        value.unlike("the address and the port of one host");
+        value.report_expected("the address and port of a single host");
         return None;
     }
     Some(address)
 }
 
-fn ports(section: &Section<'_>) -> Option<Ports> {
+fn read_ports(section: &Section<'_>) -> Option<Ports> {
     let default = Ports::default();
     let port = |key, default| {
         section
@@ -433,7 +452,7 @@ fn ports(section: &Section<'_>) -> Option<Ports> {
     let console = section
         .get("console")
         .map_or(Some(default.console), |value| value.number(0, u16::MAX));
-    section.finish();
+    section.report_unknown_keys();
     let ports = Ports {
         heartbeat: heartbeat?,
         control: control?,
@@ -445,24 +464,28 @@ fn ports(section: &Section<'_>) -> Option<Ports> {
             "control {}, http {}, console {}",
             ports.control, ports.http, ports.console
         );
-        section.wrong(found, "three different ports: all are TCP");
+        section.report_error(found, "three different ports, because all use TCP");
     }
     Some(ports)
 }
 
-fn http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http> {
-    let all = "tls_port, certificate, key and token_file together: other hosts are answered only with TLS and a token";
-    let port = section.need("tls_port", all);
+fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http> {
+    let expected = "tls_port, certificate, key and token_file together: remote access requires TLS and a token";
+    let port = section.require("tls_port", expected);
     let port = port.and_then(|value| {
         let port = value.number(1, u16::MAX)?;
         if ports.is_some_and(|ports| [ports.http, ports.control, ports.console].contains(&port)) {
-            value.unlike("a port of its own");
+            value.report_expected("a port that is not already configured");
         }
         Some(port)
     });
-    let path = |key| section.need(key, all).and_then(|value| file(&value, dir));
+    let path = |key| {
+        section
+            .require(key, expected)
+            .and_then(|value| read_path(&value, dir))
+    };
     let (certificate, key, token_file) = (path("certificate"), path("key"), path("token_file"));
-    section.finish();
+    section.report_unknown_keys();
     Some(Http {
         tls: Some(Tls {
             port: port?,
@@ -473,19 +496,19 @@ fn http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http>
     })
 }
 
-fn fence(section: &Section<'_>, dir: &Path) -> Option<Fence> {
-    let program = section.need(
+fn read_fence(section: &Section<'_>, dir: &Path) -> Option<Fence> {
+    let program = section.require(
         "command",
-        "a program that switches off the node UNDERSTUDY_NODE",
+        "a program that powers off the node named in UNDERSTUDY_NODE",
     );
-    let program = program.and_then(|value| command(&value, dir));
+    let program = program.and_then(|value| read_command(&value, dir));
     let timeout = section
         .get("timeout")
         .map_or(Some(FENCE_TIMEOUT), |value| value.duration(false));
     let delay = section
         .get("delay")
         .map_or(Some(FENCE_DELAY), |value| value.duration(true));
-    section.finish();
+    section.report_unknown_keys();
     Some(Fence {
         command: program?,
         timeout: timeout?,
@@ -493,10 +516,12 @@ fn fence(section: &Section<'_>, dir: &Path) -> Option<Fence> {
     })
 }
 
-fn notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
-    let program = section.get("command").map(|value| command(&value, dir));
+fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
+    let program = section
+        .get("command")
+        .map(|value| read_command(&value, dir));
     let webhook = section.get("webhook").map(|value| {
-        load::url(
+        load::read_url(
             &value,
             &["https://", "http://"],
             "a URL that begins with https:// or http://",
@@ -504,16 +529,16 @@ fn notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
     });
     let body = section
         .get("webhook_body")
-        .map(|value| value.text("a text").map(str::to_owned));
+        .map(|value| value.text("a string").map(str::to_owned));
     if let Some(value) = section.get("webhook_body").filter(|_| webhook.is_none()) {
-        value.wrong("no webhook", "the URL that gets it, as webhook");
+        value.report_error("no webhook", "`webhook`, the URL to which the body is sent");
     }
     let keys = ["mail_server", "mail_from", "mail_to"];
     let mail = keys
         .iter()
         .any(|key| section.get(key).is_some())
-        .then(|| mail(section));
-    section.finish();
+        .then(|| read_mail(section));
+    section.report_unknown_keys();
     Some(Notify {
         command: transpose(program)?,
         webhook: transpose(webhook)?,
@@ -522,21 +547,21 @@ fn notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
     })
 }
 
-fn mail(section: &Section<'_>) -> Option<Smtp> {
-    let all = "mail_server, mail_from and mail_to together";
-    let url = "smtps://HOST, or smtp://HOST where TLS begins by STARTTLS, with USER:PASSWORD@ before the host if it wants them";
+fn read_mail(section: &Section<'_>) -> Option<Smtp> {
+    let expected = "mail_server, mail_from and mail_to together";
+    let url = "smtps://HOST, or smtp://HOST for STARTTLS, with USER:PASSWORD@ before the host if the server requires a login";
     let server = section
-        .need("mail_server", all)
-        .and_then(|value| load::url(&value, &["smtps://", "smtp://"], url));
-    let (address, is_address) = ("an address of mail", |text: &str| {
+        .require("mail_server", expected)
+        .and_then(|value| load::read_url(&value, &["smtps://", "smtp://"], url));
+    let (address, is_address) = ("a mail address", |text: &str| {
         text.parse::<lettre::message::Mailbox>().is_ok()
     });
     let from = section
-        .need("mail_from", all)
-        .and_then(|value| value.checked(address, is_address));
+        .require("mail_from", expected)
+        .and_then(|value| value.validated_text(address, is_address));
     let to = section
-        .need("mail_to", all)
-        .and_then(|value| value.texts("a list of addresses of mail", is_address));
+        .require("mail_to", expected)
+        .and_then(|value| value.text_list("a list of mail addresses", is_address));
     Some(Smtp {
         server: server?,
         from: from?,

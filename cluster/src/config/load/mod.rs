@@ -1,7 +1,8 @@
-//! From files to validated values.
+//! Loads and validates configuration files.
 //!
-//! Each function finds every mistake of the files it reads. [`load_all`] also finds those that lie between modules. A module's folder has
-//! one digest: equal on two nodes exactly when the folders do the same.
+//! Each function reports all errors in the files that it reads. [`load_all`] also reports conflicts
+//! between modules. Each module directory has a digest, which is equal on two nodes exactly if the
+//! directories are equivalent.
 
 mod address;
 mod application;
@@ -9,7 +10,7 @@ mod cluster;
 mod module;
 
 use super::read::{self, Document, Section};
-use super::{Cluster, Module, ModuleKind, Problem, limits, words};
+use super::{Cluster, Module, ModuleKind, Problem, limits, parse};
 use crate::NodeId;
 use crate::config::read::Value;
 use std::fs::File;
@@ -18,25 +19,25 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-/// The cluster's file in a configuration directory.
+/// The name of the cluster file in a configuration directory.
 pub const CLUSTER_FILE: &str = "cluster.toml";
-/// The folder of the modules' folders in a configuration directory.
-pub const MODULES: &str = "modules";
-/// A module's file in its folder.
+/// The subdirectory of a configuration directory that contains the module directories.
+pub const MODULES_DIR: &str = "modules";
+/// The name of the module file in a module directory.
 pub const MODULE_FILE: &str = "module.toml";
 
 /// Reads `DIR/cluster.toml`.
 ///
 /// # Errors
-/// Those of [`load_cluster_file`].
+/// See [`load_cluster_file`].
 pub fn load_cluster(dir: &Path) -> Result<Cluster, Vec<Problem>> {
     load_cluster_file(&dir.join(CLUSTER_FILE))
 }
 
-/// Reads a `cluster.toml`; what it names relatively lies beside it.
+/// Reads a `cluster.toml`. Relative paths in it are resolved against its directory.
 ///
 /// # Errors
-/// Every mistake in the file, each with its line; or the one reason why it cannot be read.
+/// Returns every error in the file with its line, or a single error if the file cannot be read.
 pub fn load_cluster_file(file: &Path) -> Result<Cluster, Vec<Problem>> {
     let file = absolute(file);
     let text = read::text(&file).map_err(|problem| vec![problem])?;
@@ -50,54 +51,60 @@ pub fn load_cluster_file(file: &Path) -> Result<Cluster, Vec<Problem>> {
     })
 }
 
-/// Reads `DIR/modules/NAME/module.toml`, and looks at the scripts beside it.
+/// Reads `DIR/modules/NAME/module.toml` and inspects the scripts next to it.
 ///
 /// # Errors
-/// Those of [`load_module_file`].
+/// See [`load_module_file`].
 pub fn load_module(dir: &Path, name: &str, cluster: &Cluster) -> Result<Module, Vec<Problem>> {
-    load_module_file(&dir.join(MODULES).join(name).join(MODULE_FILE), cluster)
+    load_module_file(&dir.join(MODULES_DIR).join(name).join(MODULE_FILE), cluster)
 }
 
-/// Reads a `module.toml`; the module has the name of the folder it lies in.
+/// Reads a `module.toml`. The module is named after the directory that contains the file.
 ///
 /// # Errors
-/// Every mistake in the file; or the one reason why it, its folder or the folder's name cannot be used.
+/// Returns every error in the file, or a single error if the file, its directory or the directory's
+/// name is unusable.
 pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Problem>> {
     let file = absolute(file);
-    let folder = file.parent().unwrap_or(Path::new("/"));
-    let name = folder
+    let module_dir = file.parent().unwrap_or(Path::new("/"));
+    let name = module_dir
         .file_name()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_default();
-    let whole = |found: String, expected: &str| Problem {
+    let file_problem = |found: String, expected: &str| Problem {
         file: file.clone(),
         line: 0,
         key: String::new(),
         found,
         expected: expected.into(),
     };
-    if !words::is_name(&name) {
-        return Err(vec![whole(
-            format!("a folder named {}", words::quoted(&name)),
-            &format!("a module's name: {}", words::NAME),
+    if !parse::is_name(&name) {
+        return Err(vec![file_problem(
+            format!("a directory named {}", parse::quote_truncated(&name)),
+            &format!("a module's name: {}", parse::NAME),
         )]);
     }
     let text = read::text(&file).map_err(|problem| vec![problem])?;
-    let digest = folder_digest(folder)
-        .map_err(|why| vec![whole(why, "a folder of regular files and folders")])?;
+    let digest = module_digest(module_dir).map_err(|reason| {
+        vec![file_problem(
+            reason,
+            "a directory that contains only regular files and directories",
+        )]
+    })?;
     parse(&file, &text, |root| {
-        module::read(root, folder, &name, cluster, digest)
+        module::read(root, module_dir, &name, cluster, digest)
     })
 }
 
-/// Everything in a configuration directory, and whether it goes together. The modules come in the order of their
-/// names. Without a sound `cluster.toml` no module can be judged, and none is returned.
+/// Loads a whole configuration directory and checks the modules for conflicts. The modules are
+/// sorted by name.
 ///
 /// # Errors
-/// The mistakes of `cluster.toml`, or that the modules cannot be listed. Those of a module stand beside its name.
+/// Fails if `cluster.toml` is invalid, because modules cannot be validated without it, or if the
+/// modules cannot be listed. The errors of a module are returned next to its name.
 #[expect(
     clippy::type_complexity,
-    reason = "the cluster and each module fail by themselves"
+    reason = "the cluster and each module can fail independently"
 )]
 pub fn load_all(
     dir: &Path,
@@ -109,7 +116,7 @@ pub fn load_all(
         .map(|name| (load_module(dir, &name, &cluster), name))
         .map(|(m, n)| (n, m))
         .collect();
-    for (name, problem) in module::problems(&modules) {
+    for (name, problem) in module::cross_module_problems(&modules) {
         let Some((_, outcome)) = modules.iter_mut().find(|(other, _)| *other == name) else {
             continue;
         };
@@ -121,18 +128,19 @@ pub fn load_all(
     Ok((cluster, modules))
 }
 
-/// A module that lies elsewhere, judged as if it were one more in `dir`.
+/// Validates a module that is stored elsewhere as if it were added to `dir`.
 ///
 /// # Errors
-/// Its own mistakes, those between it and the others, and theirs: nothing is taken in beside one that is unsound.
-pub fn load_further(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
+/// Returns its own errors, its conflicts with other modules, and their errors. No module is added
+/// while another is invalid.
+pub fn load_additional_module(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
     let (cluster, mut modules) = load_all(dir)?;
     let new = load_module_file(file, &cluster)?;
     modules.push((new.name.clone(), Ok(new.clone())));
-    let between = module::problems(&modules)
+    let conflicts = module::cross_module_problems(&modules)
         .into_iter()
         .map(|(_, problem)| problem);
-    let problems: Vec<Problem> = between
+    let problems: Vec<Problem> = conflicts
         .chain(
             modules
                 .into_iter()
@@ -147,30 +155,30 @@ pub fn load_further(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
     }
 }
 
-/// The folders below `DIR/modules`, in order; hidden ones are none. No such folder: no modules.
+/// Returns the sorted names of the non-hidden directories in `DIR/modules`, or an empty list if
+/// that directory does not exist.
 pub fn module_names(dir: &Path) -> Result<Vec<String>, Problem> {
-    let folder = absolute(dir).join(MODULES);
+    let modules_dir = absolute(dir).join(MODULES_DIR);
     let problem = |found: String| Problem {
-        file: folder.clone(),
+        file: modules_dir.clone(),
         line: 0,
         key: String::new(),
         found,
-        expected: format!("at most {} folders with a module each", limits::MODULES),
+        expected: format!("at most {} module directories", limits::MAX_MODULES),
     };
-    let entries = match std::fs::read_dir(&folder) {
+    let entries = match std::fs::read_dir(&modules_dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(problem(format!("nothing that can be read ({error})"))),
+        Err(error) => return Err(problem(format!("an unreadable path ({error})"))),
     };
     let mut names = Vec::new();
     for entry in entries {
-        let entry =
-            entry.map_err(|error| problem(format!("nothing that can be read ({error})")))?;
+        let entry = entry.map_err(|error| problem(format!("an unreadable path ({error})")))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if !name.starts_with('.') && entry.path().is_dir() {
             names.push(name);
         }
-        if names.len() > limits::MODULES {
+        if names.len() > limits::MAX_MODULES {
             return Err(problem("more".into()));
         }
     }
@@ -178,7 +186,8 @@ pub fn module_names(dir: &Path) -> Result<Vec<String>, Problem> {
     Ok(names)
 }
 
-/// Reads a document with `read`, which may return a value only when it complained of nothing.
+/// Parses a document and interprets it with `read`. The value is returned only if no error was
+/// reported.
 fn parse<T>(
     file: &Path,
     text: &str,
@@ -187,80 +196,80 @@ fn parse<T>(
     let document = Document::parse(file, text)?;
     let root = document.root();
     let value = read(&root);
-    root.finish();
+    root.report_unknown_keys();
     match value {
-        Some(value) if document.faults() == 0 => Ok(value),
-        _ => Err(document.problems()),
+        Some(value) if document.error_count() == 0 => Ok(value),
+        _ => Err(document.into_problems()),
     }
 }
 
-/// Daemons change their working directory.
+/// Makes `path` absolute, because daemons change their working directory.
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.into())
 }
 
-/// The version of the format.
-fn schema(root: &Section<'_>) {
-    if let Some(value) = root.need("schema", "schema = 1, the version of this format") {
+/// Checks the version of the format.
+fn check_schema(root: &Section<'_>) {
+    if let Some(value) = root.require("schema", "schema = 1, the version of this format") {
         value.number(1u32, 1);
     }
 }
 
-/// A file, relative to `dir` unless absolute.
-fn file(value: &Value<'_>, dir: &Path) -> Option<PathBuf> {
-    value.parsed("the path of a file", |text| {
+/// Reads a file path and resolves it against `dir`.
+fn read_path(value: &Value<'_>, dir: &Path) -> Option<PathBuf> {
+    value.parse_with("the path of a file", |text| {
         (!text.is_empty() && !text.ends_with('/')).then(|| dir.join(text))
     })
 }
 
-/// A program and its arguments; the program is absolute, or lies in `dir`.
-fn command(value: &Value<'_>, dir: &Path) -> Option<Vec<String>> {
+/// Reads a program with its arguments. A relative program path is resolved against `dir`.
+fn read_command(value: &Value<'_>, dir: &Path) -> Option<Vec<String>> {
     let expected =
         "a list of a program and its arguments, such as [\"/usr/bin/thing\", \"--flag\"]";
     let values = value.list()?;
-    let mut words: Vec<String> = values
+    let mut argv: Vec<String> = values
         .iter()
         .filter_map(|value| value.text(expected))
         .map(str::to_owned)
         .collect();
-    match words.first_mut() {
+    match argv.first_mut() {
         Some(program) if !program.is_empty() => {
             *program = dir.join(&*program).to_string_lossy().into_owned()
         }
         _ => {
-            value.wrong("no program", expected);
+            value.report_error("no program", expected);
             return None;
         }
     }
-    Some(words)
+    Some(argv)
 }
 
-/// The address of one host.
-fn host(value: &Value<'_>) -> Option<IpAddr> {
+/// Reads a unicast IP address.
+fn read_host(value: &Value<'_>) -> Option<IpAddr> {
     let address: IpAddr = value
-        .read("an IP address, such as \"10.0.0.1\" or \"fd00::1\" (names are not looked up)")?;
+        .read("an IP address, such as \"10.0.0.1\" or \"fd00::1\" (host names are not resolved)")?;
     if address.is_unspecified() || address.is_multicast() {
-        value.unlike("the address of one host");
+        value.report_expected("the address of one host");
         return None;
     }
     Some(address)
 }
 
-/// A URL that begins with one of these.
-fn url(value: &Value<'_>, begins: &[&str], expected: &str) -> Option<String> {
-    let sound = |text: &str| {
-        let host = begins
+/// Reads a URL that starts with one of `schemes`.
+fn read_url(value: &Value<'_>, schemes: &[&str], expected: &str) -> Option<String> {
+    let is_valid = |text: &str| {
+        let host = schemes
             .iter()
             .find_map(|scheme| text.strip_prefix(scheme))
             .and_then(|rest| rest.split('/').next());
         host.is_some_and(|host| !host.is_empty())
             && !text.chars().any(|c| c.is_whitespace() || c.is_control())
     };
-    value.checked(expected, sound)
+    value.validated_text(expected, is_valid)
 }
 
-/// A path that stays below the folder it is relative to.
-fn is_below(text: &str) -> bool {
+/// Returns true if `text` is a relative path that cannot escape its base directory.
+fn is_contained_path(text: &str) -> bool {
     let path = Path::new(text);
     path.components().next().is_some()
         && path
@@ -268,102 +277,105 @@ fn is_below(text: &str) -> bool {
             .all(|part| matches!(part, Component::Normal(_)))
 }
 
-/// A whole path, without `.` and `..`, that is not the root.
-fn is_whole(text: &str) -> bool {
+/// Returns true if `text` is an absolute path other than the root, without `.` or `..` components.
+fn is_normalized_absolute(text: &str) -> bool {
     let path = Path::new(text);
     let mut parts = path.components();
     let clean = !text.split('/').any(|part| part == "." || part == "..");
     parts.next() == Some(Component::RootDir) && parts.next().is_some() && clean
 }
 
-/// Refuses a value that an earlier one had: `true` when it is the first.
-fn first<T: PartialEq>(value: &T, earlier: &[T], complain: impl FnOnce()) -> bool {
-    let fresh = !earlier.contains(value);
-    if !fresh {
-        complain();
+/// Returns true if `value` is not in `earlier`. Otherwise calls `report`.
+fn check_unique<T: PartialEq>(value: &T, earlier: &[T], report: impl FnOnce()) -> bool {
+    let is_unique = !earlier.contains(value);
+    if !is_unique {
+        report();
     }
-    fresh
+    is_unique
 }
 
-/// What may be absent but not wrong.
+/// Combines an optional setting with its validation result. Returns `None` only if the setting is
+/// present and invalid.
 fn transpose<T>(read: Option<Option<T>>) -> Option<Option<T>> {
     read.map_or(Some(None), |read| read.map(Some))
 }
 
-/// The files of a folder, relative to it and in order; for each, whether its owner may execute it.
+/// Returns the sorted relative paths of the files in a module directory, each with its owner's
+/// execute bit.
 ///
-/// Hidden files and editors' copies (`name~`) are no part of a module: they come and go on one node alone. What is
-/// neither file nor folder cannot be carried to other nodes, and is refused.
+/// Hidden files and editor backups (`name~`) are skipped, because they appear and disappear on
+/// individual nodes.
 ///
 /// # Errors
-/// What cannot be read or carried, in words.
-pub fn folder_files(folder: &Path) -> Result<Vec<(PathBuf, bool)>, String> {
+/// Returns a description of an entry that is unreadable, or that is neither a regular file nor a
+/// directory and so cannot be pushed to other nodes.
+pub fn list_module_files(module_dir: &Path) -> Result<Vec<(PathBuf, bool)>, String> {
     let mut files = Vec::new();
-    walk(folder, Path::new(""), 0, &mut files)?;
+    walk(module_dir, Path::new(""), 0, &mut files)?;
     files.sort();
     Ok(files)
 }
 
 fn walk(
-    folder: &Path,
-    below: &Path,
+    module_dir: &Path,
+    relative: &Path,
     depth: usize,
     files: &mut Vec<(PathBuf, bool)>,
 ) -> Result<(), String> {
-    let at = folder.join(below);
-    let cannot = |error: io::Error| format!("{}, which cannot be read ({error})", at.display());
-    if depth > limits::DEPTH {
+    let at = module_dir.join(relative);
+    let read_error = |error: io::Error| format!("{}, which cannot be read ({error})", at.display());
+    if depth > limits::MAX_DEPTH {
         return Err(format!(
-            "{}, more than {} folders deep",
+            "{}, more than {} directories deep",
             at.display(),
-            limits::DEPTH
+            limits::MAX_DEPTH
         ));
     }
-    for entry in std::fs::read_dir(&at).map_err(cannot)? {
-        let entry = entry.map_err(cannot)?;
+    for entry in std::fs::read_dir(&at).map_err(read_error)? {
+        let entry = entry.map_err(read_error)?;
         let name = entry.file_name();
         let shown = name.to_string_lossy();
         if shown.starts_with('.') || shown.ends_with('~') {
             continue;
         }
-        let metadata = entry.metadata().map_err(cannot)?;
-        let path = below.join(&name);
+        let metadata = entry.metadata().map_err(read_error)?;
+        let path = relative.join(&name);
         if metadata.is_dir() {
-            walk(folder, &path, depth + 1, files)?;
+            walk(module_dir, &path, depth + 1, files)?;
         } else if metadata.is_file() {
             files.push((path, metadata.mode() & 0o100 != 0));
         } else {
             return Err(format!(
-                "{}, which is neither a regular file nor a folder",
+                "{}, which is neither a regular file nor a directory",
                 entry.path().display()
             ));
         }
-        if files.len() > limits::FOLDER_FILES {
+        if files.len() > limits::MAX_MODULE_FILES {
             return Err(format!(
                 "more than {} files in {}",
-                limits::FOLDER_FILES,
-                folder.display()
+                limits::MAX_MODULE_FILES,
+                module_dir.display()
             ));
         }
     }
     Ok(())
 }
 
-/// Digest over the names, the executable bits and the content of a folder's files.
-pub fn folder_digest(folder: &Path) -> Result<String, String> {
+/// Returns a digest of the names, execute bits and contents of the files in a module directory.
+pub fn module_digest(module_dir: &Path) -> Result<String, String> {
     let mut all = blake3::Hasher::new();
-    for (path, executable) in folder_files(folder)? {
+    for (path, executable) in list_module_files(module_dir)? {
         let name = path.as_os_str().as_encoded_bytes();
         let mut content = blake3::Hasher::new();
-        let file =
-            File::open(folder.join(&path)).and_then(|file| content.update_reader(file).map(drop));
+        let file = File::open(module_dir.join(&path))
+            .and_then(|file| content.update_reader(file).map(drop));
         file.map_err(|error| {
             format!(
                 "{}, which cannot be read ({error})",
-                folder.join(&path).display()
+                module_dir.join(&path).display()
             )
         })?;
-        // The length keeps a name from running into what follows it.
+        // The length prefix separates the name from the data that follows.
         all.update(&(name.len() as u64).to_le_bytes())
             .update(name)
             .update(&[u8::from(executable)]);
@@ -372,23 +384,23 @@ pub fn folder_digest(folder: &Path) -> Result<String, String> {
     Ok(all.finalize().to_hex().to_string())
 }
 
-/// What is known of a module before its parts are read.
+/// The context that is available while the sections of a module are read.
 struct ModuleContext<'a> {
     cluster: &'a Cluster,
-    folder: &'a Path,
+    module_dir: &'a Path,
     kind: ModuleKind,
     nodes: &'a [NodeId],
 }
 
-/// The name of another module whose folder is there.
-fn other_module(value: &Value<'_>, name: &str, folder: &Path) -> Option<String> {
-    let expected = "the name of another module: its folder below modules";
-    let there = |other: &str| {
-        folder
+/// Reads the name of another module, whose directory must exist.
+fn other_module(value: &Value<'_>, name: &str, module_dir: &Path) -> Option<String> {
+    let expected = "the name of another module (its directory in modules/)";
+    let exists = |other: &str| {
+        module_dir
             .parent()
             .is_some_and(|modules| modules.join(other).join(MODULE_FILE).is_file())
     };
-    value.checked(expected, |other| {
-        words::is_name(other) && other != name && there(other)
+    value.validated_text(expected, |other| {
+        parse::is_name(other) && other != name && exists(other)
     })
 }

@@ -1,10 +1,10 @@
-//! `module.toml`: what every kind of module has, what modules must not have in common, and how they may depend on each other.
+//! Parses `module.toml`, and checks for conflicts and invalid dependencies between modules.
 
 use super::{MODULE_FILE, ModuleContext, address, application};
 use crate::NodeId;
 use crate::config::read::{Section, Value};
 use crate::config::{
-    Boot, CheckKind, Cluster, Module, ModuleKind, Problem, Replicate, limits, load, words,
+    Boot, CheckKind, Cluster, Module, ModuleKind, Problem, ReplicateConfig, limits, load, parse,
 };
 use fsrepl::apply::Exclude;
 use fsrepl::node::options::{Ack, Transport};
@@ -25,7 +25,7 @@ const COMMON_KEYS: [&str; 10] = [
     "variables",
 ];
 
-/// Keys that only a mirror has.
+/// The keys that are valid only for a mirror.
 const MIRROR_KEYS: [&str; 10] = [
     "preferred_node",
     "failback",
@@ -39,49 +39,49 @@ const MIRROR_KEYS: [&str; 10] = [
     "start_after_power_cut",
 ];
 
-/// Keys that only a farm has.
+/// The keys that are valid only for a farm.
 const FARM_KEYS: [&str; 2] = ["load_balancing", "farm"];
 
 pub(super) fn read(
     root: &Section<'_>,
-    folder: &Path,
+    module_dir: &Path,
     name: &str,
     cluster: &Cluster,
     digest: String,
 ) -> Option<Module> {
-    load::schema(root);
-    let known = [
+    load::check_schema(root);
+    let choices = [
         ("mirror", ModuleKind::Mirror),
         ("farm", ModuleKind::Farm),
         ("service", ModuleKind::Service),
     ];
     let Some(kind) = root
-        .need("kind", "mirror, farm or service")
-        .and_then(|value| value.word(&known))
+        .require("kind", "mirror, farm or service")
+        .and_then(|value| value.keyword(&choices))
     else {
-        // Which keys may follow depends on the kind.
-        for (key, _) in root.all() {
+        // The valid keys depend on the kind, so accept those of every kind.
+        for (key, _) in root.entries() {
             COMMON_KEYS
                 .iter()
                 .chain(&MIRROR_KEYS)
                 .chain(&FARM_KEYS)
-                .filter(|known| **known == key)
-                .for_each(|known| drop(root.get(known)));
+                .filter(|choices| **choices == key)
+                .for_each(|choices| drop(root.get(choices)));
         }
         return None;
     };
-    let nodes = nodes(root, kind, cluster).unwrap_or_default();
+    let nodes = read_nodes(root, kind, cluster).unwrap_or_default();
     let context = ModuleContext {
         cluster,
-        folder,
+        module_dir,
         kind,
         nodes: &nodes,
     };
-    let mirror = mirror(root, &context);
+    let mirror = read_mirror_keys(root, &context);
     let boot = root.get("boot").map_or(Some(Boot::Last), |value| {
-        value.word(&[("on", Boot::On), ("off", Boot::Off), ("last", Boot::Last)])
+        value.keyword(&[("on", Boot::On), ("off", Boot::Off), ("last", Boot::Last)])
     });
-    let depends_on = depends_on(root, name, folder);
+    let depends_on = read_depends_on(root, name, module_dir);
     let virtual_ips = address::read(root, &context);
     let application = root
         .section("application")
@@ -90,19 +90,22 @@ pub(super) fn read(
         application::read_checks(root, &context, (name, &virtual_ips), application.is_some());
     let alike = root
         .get("alike")
-        .map(|value| application::script(&value, folder));
-    let variables = variables(root);
+        .map(|value| application::read_script(&value, module_dir));
+    let variables = read_variables(root);
     let farm = match kind {
         ModuleKind::Farm => address::read_farm(root, &context, !virtual_ips.is_empty()),
         _ => {
-            root.refuse(&FARM_KEYS, "none: only a module of kind farm has it");
+            root.reject_keys(
+                &FARM_KEYS,
+                "no such key: it is valid only for a module of kind farm",
+            );
             None
         }
     };
     let mirror = mirror?;
     let module = Module {
         name: name.into(),
-        folder: folder.into(),
+        dir: module_dir.into(),
         kind,
         nodes: nodes.clone(),
         preferred: mirror.preferred,
@@ -112,7 +115,7 @@ pub(super) fn read(
         ack: mirror.ack,
         replicate: mirror.replicate,
         resync_max_rate: mirror.resync_max_rate,
-        keep_budget: mirror.keep_budget,
+        snapshot_budget: mirror.keep_budget,
         low_latency: mirror.low_latency,
         idmap: mirror.idmap,
         transport: mirror.transport,
@@ -120,7 +123,7 @@ pub(super) fn read(
         virtual_ips,
         application: load::transpose(application)?,
         checks,
-        alike: load::transpose(alike)?,
+        drift_check: load::transpose(alike)?,
         variables,
         farm: if kind == ModuleKind::Farm {
             Some(farm?)
@@ -129,16 +132,16 @@ pub(super) fn read(
         },
         digest,
     };
-    // Sound in its parts: what the farm would be refused for at its start.
-    if root.faults() == 0
-        && let Some(Err(why)) = module.farm_settings(cluster).map(Settings::checked)
+    // If every value is valid, also run the checks that the farm performs when it starts.
+    if root.error_count() == 0
+        && let Some(Err(err)) = module.farm_settings(cluster).map(Settings::validate)
     {
-        root.wrong(why.found, why.expected);
+        root.report_error(err.found, err.expected);
     }
     Some(module)
 }
 
-fn nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option<Vec<NodeId>> {
+fn read_nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option<Vec<NodeId>> {
     let (bounds, expected) = match kind {
         ModuleKind::Mirror => (
             2..=2,
@@ -147,39 +150,39 @@ fn nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option<Vec<
         ModuleKind::Service => (1..=1, "one node for a service, such as [\"node1\"]"),
         ModuleKind::Farm => (limits::FARM_NODES, "2 to 32 nodes for a farm"),
     };
-    let value = root.need("nodes", expected)?;
+    let value = root.require("nodes", expected)?;
     let list = value.list()?;
     let mut nodes = Vec::new();
     for item in &list {
-        let Some(id) = node(item, cluster) else {
+        let Some(id) = read_node(item, cluster) else {
             continue;
         };
-        if load::first(&id, &nodes, || item.unlike("every node once")) {
+        if load::check_unique(&id, &nodes, || item.report_expected("no duplicate nodes")) {
             nodes.push(id);
         }
     }
     if !bounds.contains(&list.len()) {
-        value.wrong(format!("{} nodes", list.len()), expected);
+        value.report_error(format!("{} nodes", list.len()), expected);
     }
     (nodes.len() == list.len()).then_some(nodes)
 }
 
-/// A node of the cluster by its name.
-pub(super) fn node(value: &Value<'_>, cluster: &Cluster) -> Option<NodeId> {
-    let known: Vec<(&str, NodeId)> = cluster
+/// Resolves the name of a cluster node.
+pub(super) fn read_node(value: &Value<'_>, cluster: &Cluster) -> Option<NodeId> {
+    let choices: Vec<(&str, NodeId)> = cluster
         .nodes
         .iter()
         .map(|node| (node.name.as_str(), node.id))
         .collect();
-    value.word(&known)
+    value.keyword(&choices)
 }
 
-/// What only a mirror has; for other kinds, what stands for its absence.
+/// The mirror-only settings. Other kinds of module get the default values.
 struct MirrorKeys {
     preferred: Option<NodeId>,
     failback: bool,
     ack: Ack,
-    replicate: Vec<crate::config::Replicate>,
+    replicate: Vec<crate::config::ReplicateConfig>,
     resync_max_rate: Option<u64>,
     keep_budget: Option<u64>,
     low_latency: bool,
@@ -188,9 +191,12 @@ struct MirrorKeys {
     start_after_power_cut: bool,
 }
 
-fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys> {
+fn read_mirror_keys(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys> {
     if context.kind != ModuleKind::Mirror {
-        root.refuse(&MIRROR_KEYS, "none: only a module of kind mirror has it");
+        root.reject_keys(
+            &MIRROR_KEYS,
+            "no such key: it is valid only for a module of kind mirror",
+        );
         return Some(MirrorKeys {
             preferred: None,
             failback: false,
@@ -204,32 +210,32 @@ fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys>
             start_after_power_cut: false,
         });
     }
-    let yes = |key| root.get(key).map_or(Some(false), |value| value.boolean());
-    let preferred = preferred(root, context);
-    let failback = yes("failback");
+    let flag = |key| root.get(key).map_or(Some(false), |value| value.boolean());
+    let preferred = read_preferred_node(root, context);
+    let failback = flag("failback");
     if failback == Some(true) && root.get("preferred_node").is_none() {
-        root.missing(
+        root.report_missing(
             "preferred_node",
-            "the node to return to, since failback = true",
+            "the node to fail back to, because failback = true",
         );
     }
-    let ack = ack(root);
+    let ack = read_ack(root);
     let transport = root
         .get("transport")
         .map_or(Some(Transport::default()), |value| {
-            value.word(&Transport::CHOICES)
+            value.keyword(&Transport::CHOICES)
         });
-    let replicate = replicated(root, context);
+    let replicate = read_replicated_dirs(root, context);
     let resync_max_rate = root
         .get("resync_max_rate")
-        .map(|value| value.parsed(words::RATE, words::rate));
+        .map(|value| value.parse_with(parse::RATE, parse::rate));
     let keep_budget = root
         .get("keep_budget")
-        .map(|value| value.parsed(words::BUDGET, words::budget));
+        .map(|value| value.parse_with(parse::BUDGET, parse::budget));
     let (low_latency, idmap, start_after_power_cut) = (
-        yes("low_latency"),
-        yes("idmap"),
-        yes("start_after_power_cut"),
+        flag("low_latency"),
+        flag("idmap"),
+        flag("start_after_power_cut"),
     );
     Some(MirrorKeys {
         preferred: preferred?,
@@ -245,23 +251,23 @@ fn mirror(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys>
     })
 }
 
-fn preferred(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<Option<NodeId>> {
+fn read_preferred_node(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<Option<NodeId>> {
     let Some(value) = root.get("preferred_node") else {
         return Some(None);
     };
-    let id = node(&value, context.cluster)?;
+    let id = read_node(&value, context.cluster)?;
     if !context.nodes.is_empty() && !context.nodes.contains(&id) {
-        value.unlike("one of the module's nodes");
+        value.report_expected("one of the module's nodes");
         return None;
     }
     Some(Some(id))
 }
 
-fn ack(root: &Section<'_>) -> Option<Ack> {
+fn read_ack(root: &Section<'_>) -> Option<Ack> {
     let Some(value) = root.get("ack") else {
         return Some(Ack::default());
     };
-    value.word(&[
+    value.keyword(&[
         ("fsync", Ack::Fsync),
         ("memory", Ack::Memory),
         ("disk", Ack::Disk),
@@ -269,14 +275,16 @@ fn ack(root: &Section<'_>) -> Option<Ack> {
     ])
 }
 
-fn depends_on(root: &Section<'_>, name: &str, folder: &Path) -> Vec<String> {
+fn read_depends_on(root: &Section<'_>, name: &str, module_dir: &Path) -> Vec<String> {
     let Some(value) = root.get("depends_on") else {
         return Vec::new();
     };
     let mut names = Vec::new();
     for item in value.list().unwrap_or_default() {
-        if let Some(other) = super::other_module(&item, name, folder)
-            && load::first(&other, &names, || item.unlike("every module once"))
+        if let Some(other) = super::other_module(&item, name, module_dir)
+            && load::check_unique(&other, &names, || {
+                item.report_expected("no duplicate modules")
+            })
         {
             names.push(other);
         }
@@ -284,20 +292,20 @@ fn depends_on(root: &Section<'_>, name: &str, folder: &Path) -> Vec<String> {
     names
 }
 
-fn variables(root: &Section<'_>) -> BTreeMap<String, String> {
+fn read_variables(root: &Section<'_>) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     let Some(section) = root.section("variables") else {
         return variables;
     };
-    for (key, value) in section.all() {
+    for (key, value) in section.entries() {
         let plain = key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
             && !key.starts_with(|c: char| c.is_ascii_digit());
         if key.is_empty() || !plain || key.starts_with("UNDERSTUDY_") {
-            value.wrong(
+            value.report_error(
                 "this name",
                 "letters, digits and `_`, not beginning with a digit or UNDERSTUDY_",
             );
-        } else if let Some(text) = value.text("text in quotes") {
+        } else if let Some(text) = value.text("a quoted string") {
             variables.insert(key.to_owned(), text.to_owned());
         }
     }
@@ -306,26 +314,32 @@ fn variables(root: &Section<'_>) -> BTreeMap<String, String> {
 
 type Loaded = Result<Module, Vec<Problem>>;
 
-/// Problems between sound modules, each with the module whose file is to be changed: the later one by name.
-pub(super) fn problems(modules: &[(String, Loaded)]) -> Vec<(String, Problem)> {
-    let sound: Vec<&Module> = modules
+/// Returns the conflicts between valid modules. Each is attributed to the module whose file should
+/// change, which is the later one by name.
+pub(super) fn cross_module_problems(modules: &[(String, Loaded)]) -> Vec<(String, Problem)> {
+    let valid: Vec<&Module> = modules
         .iter()
         .filter_map(|(_, module)| module.as_ref().ok())
         .collect();
     let mut problems = Vec::new();
-    for (place, module) in sound.iter().enumerate() {
-        for other in &sound[..place] {
-            overlap(module, other, &mut problems);
-            address(module, other, &mut problems);
+    for (index, module) in valid.iter().enumerate() {
+        for other in &valid[..index] {
+            check_directory_overlap(module, other, &mut problems);
+            check_address_conflict(module, other, &mut problems);
         }
     }
-    circles(&sound, &mut problems);
-    unmet(&sound, &mut problems);
+    check_dependency_cycles(&valid, &mut problems);
+    check_dependency_nodes(&valid, &mut problems);
     problems
 }
 
-fn problem(module: &Module, key: &str, found: String, expected: String) -> (String, Problem) {
-    let file = module.folder.join(MODULE_FILE);
+fn module_problem(
+    module: &Module,
+    key: &str,
+    found: String,
+    expected: String,
+) -> (String, Problem) {
+    let file = module.dir.join(MODULE_FILE);
     let line = std::fs::read_to_string(&file).map_or(0, |text| line_of(&text, &found));
     (
         module.name.clone(),
@@ -339,15 +353,17 @@ fn problem(module: &Module, key: &str, found: String, expected: String) -> (Stri
     )
 }
 
-/// The first line with the first word of what was found, in quotes as it stands in the file; 0: none.
+/// Returns the number of the first line that contains the first quoted string in `found`, or 0 if
+/// there is none.
 fn line_of(text: &str, found: &str) -> usize {
-    let word = found.split('"').nth(1).unwrap_or_default();
-    let holds =
-        |line: &str| !word.is_empty() && line.contains(word) && !line.trim_start().starts_with('#');
-    text.lines().position(holds).map_or(0, |place| place + 1)
+    let needle = found.split('"').nth(1).unwrap_or_default();
+    let is_match = |line: &str| {
+        !needle.is_empty() && line.contains(needle) && !line.trim_start().starts_with('#')
+    };
+    text.lines().position(is_match).map_or(0, |index| index + 1)
 }
 
-fn overlap(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)>) {
+fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)>) {
     if !module.nodes.iter().any(|node| other.nodes.contains(node)) {
         return;
     }
@@ -356,7 +372,7 @@ fn overlap(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)
             if ours.directory.starts_with(&theirs.directory)
                 || theirs.directory.starts_with(&ours.directory)
             {
-                problems.push(problem(
+                problems.push(module_problem(
                     module,
                     "replicate.directory",
                     format!("\"{}\"", ours.directory.display()),
@@ -371,7 +387,7 @@ fn overlap(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)
     }
 }
 
-fn address(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)>) {
+fn check_address_conflict(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)>) {
     for ours in &module.virtual_ips {
         if other
             .virtual_ips
@@ -379,63 +395,67 @@ fn address(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)
             .any(|theirs| theirs.address == ours.address)
         {
             let found = format!("\"{}/{}\"", ours.address, ours.prefix);
-            problems.push(problem(
+            problems.push(module_problem(
                 module,
                 "virtual_ip.address",
                 found,
-                format!("an address that module {} does not have", other.name),
+                format!("an address that module {} does not use", other.name),
             ));
         }
     }
 }
 
-/// A module that waits for itself never starts.
-fn circles(sound: &[&Module], problems: &mut Vec<(String, Problem)>) {
-    let waits: BTreeMap<&str, &Vec<String>> = sound
+/// Reports dependency cycles, because a module that depends on itself never starts.
+fn check_dependency_cycles(valid: &[&Module], problems: &mut Vec<(String, Problem)>) {
+    let dependencies: BTreeMap<&str, &Vec<String>> = valid
         .iter()
         .map(|module| (module.name.as_str(), &module.depends_on))
         .collect();
-    for module in sound {
+    for module in valid {
         for first in &module.depends_on {
-            if let Some(way) = way(&waits, first, &module.name) {
-                let found = format!("\"{first}\", which depends on {} ({way})", module.name);
-                problems.push(problem(
+            if let Some(path) = dependency_path(&dependencies, first, &module.name) {
+                let found = format!("\"{first}\", which depends on {} ({path})", module.name);
+                problems.push(module_problem(
                     module,
                     "depends_on",
                     found,
-                    "no circle of modules that wait for each other".into(),
+                    "no dependency cycle".into(),
                 ));
             }
         }
     }
 }
 
-/// How `from` comes to depend on `to`.
-fn way(waits: &BTreeMap<&str, &Vec<String>>, from: &str, to: &str) -> Option<String> {
+/// Returns the dependency path from `from` to `to`, if there is one.
+fn dependency_path(
+    dependencies: &BTreeMap<&str, &Vec<String>>,
+    from: &str,
+    to: &str,
+) -> Option<String> {
     let mut seen = vec![from.to_owned()];
     let mut open = vec![(from.to_owned(), from.to_owned())];
-    while let Some((at, way)) = open.pop() {
-        for next in waits
-            .get(at.as_str())
+    while let Some((current, path)) = open.pop() {
+        for next in dependencies
+            .get(current.as_str())
             .into_iter()
             .flat_map(|names| names.iter())
         {
-            let way = format!("{way}, {next}");
+            let path = format!("{path}, {next}");
             if next == to {
-                return Some(way);
+                return Some(path);
             }
             if !seen.contains(next) {
                 seen.push(next.clone());
-                open.push((next.clone(), way));
+                open.push((next.clone(), path));
             }
         }
     }
     None
 }
 
-/// What a module needs on its nodes must be able to run there.
-fn unmet(sound: &[&Module], problems: &mut Vec<(String, Problem)>) {
-    for module in sound {
+/// Reports dependencies that cannot run on all nodes of the module that needs them.
+fn check_dependency_nodes(valid: &[&Module], problems: &mut Vec<(String, Problem)>) {
+    for module in valid {
         let checked = module.checks.iter().filter_map(|check| match &check.kind {
             CheckKind::Module { module } => Some(("check.module", module)),
             _ => None,
@@ -446,115 +466,120 @@ fn unmet(sound: &[&Module], problems: &mut Vec<(String, Problem)>) {
             .map(|name| ("depends_on", name))
             .chain(checked)
         {
-            let Some(needed) = sound.iter().find(|other| other.name == *name) else {
+            let Some(needed) = valid.iter().find(|other| other.name == *name) else {
                 continue;
             };
             if !module.nodes.iter().all(|node| needed.nodes.contains(node)) {
                 let found = format!("\"{name}\", which does not run on all nodes of this module");
-                problems.push(problem(
+                problems.push(module_problem(
                     module,
                     key,
                     found,
-                    "a module with the same nodes, or more".into(),
+                    "a module that runs on at least the same nodes".into(),
                 ));
             }
         }
     }
 }
 
-// `[[replicate]]`: which directory, and what of it.
+// Parsing of `[[replicate]]`.
 
-pub(super) fn replicated(root: &Section<'_>, context: &ModuleContext<'_>) -> Vec<Replicate> {
+pub(super) fn read_replicated_dirs(
+    root: &Section<'_>,
+    context: &ModuleContext<'_>,
+) -> Vec<ReplicateConfig> {
     let sections = root.sections("replicate");
     if sections.is_empty() {
-        root.missing(
-            "replicate",
-            "[[replicate]] with the directory that is kept on both nodes",
-        );
+        root.report_missing("replicate", "[[replicate]] with the directory to replicate");
     }
-    if let Some(section) = sections.get(limits::DIRECTORIES) {
-        section.wrong(
+    if let Some(section) = sections.get(limits::MAX_DIRECTORIES) {
+        section.report_error(
             format!("{} tables", sections.len()),
             format!(
-                "at most {} [[replicate]]: each directory has an engine of its own",
-                limits::DIRECTORIES
+                "at most {} [[replicate]]: each directory needs its own engine",
+                limits::MAX_DIRECTORIES
             ),
         );
     }
-    let mut taken: Vec<Replicate> = Vec::new();
-    for section in sections.iter().take(limits::DIRECTORIES) {
-        let Some(replicate) = directory(section, context) else {
+    let mut taken: Vec<ReplicateConfig> = Vec::new();
+    for section in sections.iter().take(limits::MAX_DIRECTORIES) {
+        let Some(replicate) = read_replicate(section, context) else {
             continue;
         };
-        if apart(section, &replicate, &taken) {
+        if check_distinct(section, &replicate, &taken) {
             taken.push(replicate);
         }
     }
     taken
 }
 
-/// Directories of a module share neither files nor names.
-fn apart(section: &Section<'_>, replicate: &Replicate, taken: &[Replicate]) -> bool {
-    let own = &replicate.directory;
+/// Checks that a directory neither overlaps another one of the module nor shares its name.
+fn check_distinct(
+    section: &Section<'_>,
+    replicate: &ReplicateConfig,
+    taken: &[ReplicateConfig],
+) -> bool {
+    let path = &replicate.directory;
     if let Some(other) = taken
         .iter()
-        .find(|other| own.starts_with(&other.directory) || other.directory.starts_with(own))
+        .find(|other| path.starts_with(&other.directory) || other.directory.starts_with(path))
     {
-        section.wrong(
-            format!("directory = \"{}\"", own.display()),
+        section.report_error(
+            format!("directory = \"{}\"", path.display()),
             format!(
-                "a directory neither above nor below {}, which is replicated already: one table for the upper one does",
+                "a directory neither above nor below {}, which is already replicated: one table for the parent directory is enough",
                 other.directory.display()
             ),
         );
         return false;
     }
     if taken.iter().any(|other| other.name == replicate.name) {
-        section.wrong(
+        section.report_error(
             format!("name = \"{}\"", replicate.name),
-            "another name for each directory of the module: set `name`",
+            "a different name for each directory of the module: set `name`",
         );
         return false;
     }
-    // The first one's engine has the module's name; those of the others are told apart by theirs.
+    // The first directory's engine has the module's name. The names of the other engines include
+    // the directory's name.
     if !taken.is_empty()
-        && (replicate.name.contains('/') || replicate.name.len() > limits::DIRECTORY_NAME)
+        && (replicate.name.contains('/') || replicate.name.len() > limits::MAX_DIRECTORY_NAME_LEN)
     {
-        let most = limits::DIRECTORY_NAME;
-        section.wrong(
+        let max_len = limits::MAX_DIRECTORY_NAME_LEN;
+        section.report_error(
             format!("name = \"{}\"", replicate.name),
-            format!("a name of at most {most} bytes without `/`: set `name`"),
+            format!("a name of at most {max_len} bytes without `/`: set `name`"),
         );
         return false;
     }
     true
 }
 
-fn directory(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Replicate> {
+fn read_replicate(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<ReplicateConfig> {
     let directory = section
-        .need("directory", "an absolute path")
+        .require("directory", "an absolute path")
         .and_then(|value| {
-            let whole = value.checked(
+            let absolute = value.validated_text(
                 "an absolute path without `.` and `..` that is not the root directory",
-                load::is_whole,
+                load::is_normalized_absolute,
             )?;
-            let directory: PathBuf = Path::new(&whole).components().collect();
-            apart_from_configuration(&value, &directory, context);
+            let directory: PathBuf = Path::new(&absolute).components().collect();
+            check_outside_config_dir(&value, &directory, context);
             Some(directory)
         });
     let name = section
         .get("name")
-        .map(|value| value.checked(words::LABEL, words::is_label));
+        .map(|value| value.validated_text(parse::LABEL, parse::is_label));
     let exclude = section
         .get("exclude")
-        .map(|value| patterns(&value))
+        .map(|value| read_exclude_patterns(&value))
         .unwrap_or_default();
     let below = "a path relative to the directory, such as \"PG_VERSION\"";
     let require = section
         .get("require")
-        .and_then(|value| value.texts(below, load::is_below))
+        .and_then(|value| value.text_list(below, load::is_contained_path))
         .unwrap_or_default();
-    section.finish();
+    section.report_unknown_keys();
     let directory = directory?;
     let default = || {
         directory
@@ -565,7 +590,7 @@ fn directory(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Repli
         Some(given) => given?,
         None => default()?,
     };
-    Some(Replicate {
+    Some(ReplicateConfig {
         name,
         directory,
         exclude,
@@ -573,28 +598,31 @@ fn directory(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Repli
     })
 }
 
-/// A node must be able to read its configuration before it mounts anything.
-fn apart_from_configuration(value: &Value<'_>, directory: &Path, context: &ModuleContext<'_>) {
-    let Some(configuration) = context.folder.parent().and_then(Path::parent) else {
+/// Rejects a directory that overlaps the configuration, which a node must be able to read before it
+/// mounts anything.
+fn check_outside_config_dir(value: &Value<'_>, directory: &Path, context: &ModuleContext<'_>) {
+    let Some(configuration) = context.module_dir.parent().and_then(Path::parent) else {
         return;
     };
     if configuration.starts_with(directory) || directory.starts_with(configuration) {
-        value.unlike(format!(
-            "a directory apart from the configuration's, {}",
+        value.report_expected(format!(
+            "a directory that does not overlap the configuration directory {}",
             configuration.display()
         ));
     }
 }
 
-fn patterns(value: &Value<'_>) -> Vec<String> {
+fn read_exclude_patterns(value: &Value<'_>) -> Vec<String> {
     let mut patterns = Vec::new();
     for item in value.list().unwrap_or_default() {
         let Some(text) = item.text("a pattern such as \"/cache/**\"") else {
             continue;
         };
         match Exclude::new(&[text.to_owned()]) {
-            Err(why) => item.unlike(format!("a pattern such as \"/cache/**\" ({why})")),
-            Ok(_) if text == "/" => item.unlike("a pattern that leaves something to replicate"),
+            Err(err) => item.report_expected(format!("a pattern such as \"/cache/**\" ({err})")),
+            Ok(_) if text == "/" => {
+                item.report_expected("a pattern that leaves something to replicate")
+            }
             Ok(_) => patterns.push(text.to_owned()),
         }
     }

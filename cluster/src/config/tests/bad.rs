@@ -1,35 +1,34 @@
-//! What must be refused, in the words the operator reads.
+//! Invalid configurations, and the exact messages that the operator sees.
 
 use super::*;
 
-/// What is said about a `cluster.toml`.
-fn cluster(text: &str) -> Vec<String> {
-    let folder = Folder::new();
-    folder.write("cluster.toml", text);
-    folder.told(load_cluster(folder.path()))
+/// Returns the problems reported for a `cluster.toml`.
+fn cluster_problems(text: &str) -> Vec<String> {
+    let dir = TempConfigDir::new();
+    dir.write("cluster.toml", text);
+    dir.problem_lines(load_cluster(dir.path()))
 }
 
-/// What is said about a module of the contract's cluster.
-fn module(text: &str) -> Vec<String> {
-    let folder = Folder::new();
-    folder.module("m", text);
-    let cluster = folder.cluster();
-    folder
-        .told(load_module(folder.path(), "m", &cluster))
+/// Returns the problems reported for a module in the reference cluster.
+fn module_problems(text: &str) -> Vec<String> {
+    let dir = TempConfigDir::new();
+    dir.write_module("m", text);
+    let cluster = dir.cluster();
+    dir.problem_lines(load_module(dir.path(), "m", &cluster))
         .iter()
         .map(|line| line.replace("modules/m/", ""))
         .collect()
 }
 
-/// The contract's module with one line replaced.
-fn changed(line: &str, by: &str) -> Vec<String> {
+/// Returns the problems reported for the reference module with `line` replaced.
+fn problems_with_line_replaced(line: &str, replacement: &str) -> Vec<String> {
     assert!(MODULE.contains(line), "{line}");
-    module(&MODULE.replace(line, by))
+    module_problems(&MODULE.replace(line, replacement))
 }
 
 #[test]
-fn all_mistakes_of_a_cluster_at_once() {
-    let told = cluster(
+fn all_cluster_errors_are_reported_together() {
+    let problems = cluster_problems(
         r#"schema = 2
 name = "my cluster"
 profile = "lann"
@@ -55,46 +54,49 @@ webhook = "ftp://example.org/"
 mail_to = ["ops"]
 "#,
     );
-    insta::assert_snapshot!(told.join("\n"));
+    insta::assert_snapshot!(problems.join("\n"));
 }
 
 #[test]
-fn syntax_is_told_with_its_line() {
-    let told = cluster("schema = 1\nname = \nkey_file = \"k\nname = 3\n[node\n");
-    insta::assert_snapshot!(told.join("\n"));
+fn syntax_errors_include_line_numbers() {
+    let problems = cluster_problems("schema = 1\nname = \nkey_file = \"k\nname = 3\n[node\n");
+    insta::assert_snapshot!(problems.join("\n"));
 }
 
 #[test]
-fn an_empty_cluster_lacks_everything() {
-    insta::assert_snapshot!(cluster("").join("\n"));
+fn empty_cluster_file_reports_missing_keys() {
+    insta::assert_snapshot!(cluster_problems("").join("\n"));
 }
 
 #[test]
-fn files_that_are_none() {
-    let folder = Folder::new();
-    std::fs::remove_file(folder.path().join("cluster.toml")).unwrap();
-    let told = folder.told(load_cluster(folder.path()));
-    assert_eq!(told.len(), 1);
+fn unreadable_files_are_rejected() {
+    let dir = TempConfigDir::new();
+    std::fs::remove_file(dir.path().join("cluster.toml")).unwrap();
+    let problems = dir.problem_lines(load_cluster(dir.path()));
+    assert_eq!(problems.len(), 1);
     assert!(
-        told[0].starts_with("cluster.toml: found nothing that can be read (No such file"),
-        "{told:?}"
+        problems[0].starts_with("cluster.toml: found no readable file (No such file"),
+        "{problems:?}"
     );
-    std::fs::create_dir(folder.path().join("cluster.toml")).unwrap();
-    assert!(folder.told(load_cluster(folder.path()))[0].contains("no regular file"));
-    std::fs::remove_dir(folder.path().join("cluster.toml")).unwrap();
-    std::fs::write(folder.path().join("cluster.toml"), b"name = \"\xff\"").unwrap();
-    assert!(folder.told(load_cluster(folder.path()))[0].contains("no UTF-8"));
-    folder.write("cluster.toml", &"#".repeat(limits::FILE as usize + 1));
-    assert!(folder.told(load_cluster(folder.path()))[0].contains("a larger file"));
+    std::fs::create_dir(dir.path().join("cluster.toml")).unwrap();
+    assert!(dir.problem_lines(load_cluster(dir.path()))[0].contains("not a regular file"));
+    std::fs::remove_dir(dir.path().join("cluster.toml")).unwrap();
+    std::fs::write(dir.path().join("cluster.toml"), b"name = \"\xff\"").unwrap();
+    assert!(dir.problem_lines(load_cluster(dir.path()))[0].contains("invalid UTF-8"));
+    dir.write(
+        "cluster.toml",
+        &"#".repeat(limits::MAX_FILE_BYTES as usize + 1),
+    );
+    assert!(dir.problem_lines(load_cluster(dir.path()))[0].contains("a larger file"));
 }
 
 #[test]
-fn nodes_must_go_together() {
+fn inconsistent_nodes_are_rejected() {
     let node = |name: &str, addresses: &str| {
         format!("[[node]]\nname = \"{name}\"\naddresses = {addresses}\n")
     };
-    let told = |nodes: &[String]| {
-        cluster(&format!(
+    let problems = |nodes: &[String]| {
+        cluster_problems(&format!(
             "schema = 1\nname = \"c\"\nkey_file = \"k\"\n{}",
             nodes.concat()
         ))
@@ -103,75 +105,82 @@ fn nodes_must_go_together() {
     let one = node("a", "[\"10.0.0.1\", \"10.1.0.1\"]");
     insta::assert_snapshot!(
         [
-            told(&[one.clone(), node("a", "[\"10.0.0.2\", \"10.1.0.2\"]")]),
-            told(&[one.clone(), node("b", "[\"10.0.0.1\", \"10.1.0.2\"]")]),
-            told(&[one.clone(), node("b", "[\"10.0.0.2\"]")]),
-            told(&[one.clone(), node("b", "[\"10.0.0.2\", \"fd00::2\"]")]),
-            told(&[
+            problems(&[one.clone(), node("a", "[\"10.0.0.2\", \"10.1.0.2\"]")]),
+            problems(&[one.clone(), node("b", "[\"10.0.0.1\", \"10.1.0.2\"]")]),
+            problems(&[one.clone(), node("b", "[\"10.0.0.2\"]")]),
+            problems(&[one.clone(), node("b", "[\"10.0.0.2\", \"fd00::2\"]")]),
+            problems(&[
                 one.clone(),
                 node(
                     "b",
                     "[\"10.0.0.2\", { bind = \"10.1.0.2\", roles = [\"heartbeat\"] }]"
                 )
             ]),
-            told(&[node(
+            problems(&[node(
                 "a",
                 "[{ bind = \"10.0.0.1\", roles = [\"heartbeat\"] }]"
             )]),
-            told(&[node(
+            problems(&[node(
                 "a",
                 "[{ bind = \"10.0.0.1\", roles = [\"heartbeats\"], bnd = 1 }]"
             )]),
-            told(&[node("a", "[{ roles = [\"heartbeat\"] }]")]),
-            told(&[node("a", "[]")]),
-            told(&[node("a", "\"10.0.0.1\"")]),
+            problems(&[node("a", "[{ roles = [\"heartbeat\"] }]")]),
+            problems(&[node("a", "[]")]),
+            problems(&[node("a", "\"10.0.0.1\"")]),
         ]
         .join("\n")
     );
 }
 
 #[test]
-fn times_must_go_together() {
-    let told = cluster(&CLUSTER.replace("[quorum]", "[times]\npulse = \"1s\"\n[quorum]"));
-    insta::assert_snapshot!(told.join("\n"));
+fn inconsistent_timeouts_are_rejected() {
+    let problems =
+        cluster_problems(&CLUSTER.replace("[quorum]", "[times]\npulse = \"1s\"\n[quorum]"));
+    insta::assert_snapshot!(problems.join("\n"));
 }
 
 #[test]
-fn quorums() {
-    let told = |quorum: &str| {
+fn invalid_quorum_settings_are_rejected() {
+    let problems = |quorum: &str| {
         let (top, _) = CLUSTER.split_once("[quorum]").unwrap();
-        cluster(&format!("{top}[quorum]\n{quorum}\n")).join("\n")
+        cluster_problems(&format!("{top}[quorum]\n{quorum}\n")).join("\n")
     };
     insta::assert_snapshot!(
         [
-            told("kind = \"etcd\"\naddress = \"10.0.0.9:2379\""),
-            told("kind = \"etcd\"\nendpoints = [\"https://10.0.0.9:2379\"]\ncertificate = \"c\""),
-            told("kind = \"etcd\"\nendpoints = []\nuser = \"understudy\"\npassword_file = \"p\""),
-            told("kind = \"wittness\""),
-            told("kind = \"witness\"\naddress = \"witness.example.org:7409\"\nkey_file = \"\""),
-            told("kind = \"tiebreaker\"\naddress = \"10.0.0.254\"\nkey_file = \"k\""),
-            told("address = \"10.0.0.254\""),
+            problems("kind = \"etcd\"\naddress = \"10.0.0.9:2379\""),
+            problems(
+                "kind = \"etcd\"\nendpoints = [\"https://10.0.0.9:2379\"]\ncertificate = \"c\""
+            ),
+            problems(
+                "kind = \"etcd\"\nendpoints = []\nuser = \"understudy\"\npassword_file = \"p\""
+            ),
+            problems("kind = \"wittness\""),
+            problems("kind = \"witness\"\naddress = \"witness.example.org:7409\"\nkey_file = \"\""),
+            problems("kind = \"tiebreaker\"\naddress = \"10.0.0.254\"\nkey_file = \"k\""),
+            problems("address = \"10.0.0.254\""),
         ]
         .join("\n")
     );
 }
 
 #[test]
-fn ports_of_their_own() {
-    let told = |more: &str| cluster(&format!("{CLUSTER}{more}\n")).join("\n");
+fn conflicting_or_zero_ports_are_rejected() {
+    let problems = |extra: &str| cluster_problems(&format!("{CLUSTER}{extra}\n")).join("\n");
     insta::assert_snapshot!(
         [
-            told("[ports]\ncontrol = 7480"),
-            told("[ports]\ncontrol = 0"),
-            told("[http]\ntls_port = 7480\ncertificate = \"c\"\nkey = \"k\"\ntoken_file = \"t\""),
+            problems("[ports]\ncontrol = 7480"),
+            problems("[ports]\ncontrol = 0"),
+            problems(
+                "[http]\ntls_port = 7480\ncertificate = \"c\"\nkey = \"k\"\ntoken_file = \"t\""
+            ),
         ]
         .join("\n")
     );
 }
 
 #[test]
-fn all_mistakes_of_a_module_at_once() {
-    let told = module(
+fn all_module_errors_are_reported_together() {
+    let problems = module_problems(
         r#"schema = 1
 kind = "mirror"
 nodes = ["node1", "node3"]
@@ -219,192 +228,205 @@ x-y = "2"
 Z = 3
 "#,
     );
-    insta::assert_snapshot!(told.join("\n"));
+    insta::assert_snapshot!(problems.join("\n"));
 }
 
 #[test]
-fn directories_of_a_module_must_go_together() {
-    let also = |more: &str| changed("[[virtual_ip]]", &format!("{more}[[virtual_ip]]")).join("\n");
-    let table = |words: &str| format!("[[replicate]]\n{words}\n");
-    let many: String = (0..limits::DIRECTORIES)
+fn conflicting_replicated_directories_are_rejected() {
+    let with_extra = |extra: &str| {
+        problems_with_line_replaced("[[virtual_ip]]", &format!("{extra}[[virtual_ip]]")).join("\n")
+    };
+    let table = |keys: &str| format!("[[replicate]]\n{keys}\n");
+    let many: String = (0..limits::MAX_DIRECTORIES)
         .map(|number| table(&format!("directory = \"/many/{number}\"")))
         .collect();
-    let told = [
+    let problems = [
         (
             "below",
-            also(&table("directory = \"/var/lib/postgresql/15/main/pg_wal\"")),
+            with_extra(&table("directory = \"/var/lib/postgresql/15/main/pg_wal\"")),
         ),
-        ("above", also(&table("directory = \"/var/lib/postgresql\""))),
+        (
+            "above",
+            with_extra(&table("directory = \"/var/lib/postgresql\"")),
+        ),
         (
             "equal",
-            also(&table(
+            with_extra(&table(
                 "directory = \"/var/lib/postgresql/15/main\"\nname = \"other\"",
             )),
         ),
         (
             "same name",
-            also(&(table("directory = \"/srv/a\"") + &table("directory = \"/opt/a\""))),
+            with_extra(&(table("directory = \"/srv/a\"") + &table("directory = \"/opt/a\""))),
         ),
         (
             "a name with a slash",
-            also(&table("directory = \"/srv\"\nname = \"a/b\"")),
+            with_extra(&table("directory = \"/srv\"\nname = \"a/b\"")),
         ),
-        ("too many", also(&many)),
+        ("too many", with_extra(&many)),
         (
             "good",
-            also(
+            with_extra(
                 &(table("directory = \"/srv\"")
                     + &table("directory = \"/opt/b c\"\nname = \"second\"")),
             ),
         ),
     ];
     insta::assert_snapshot!(
-        told.map(|(what, told)| format!("{what}: {told}"))
+        problems
+            .map(|(case, problems)| format!("{case}: {problems}"))
             .join("\n")
     );
 }
 
 #[test]
-fn directories_that_cannot_be() {
+fn invalid_directory_paths_are_rejected() {
     for bad in ["/", "//", "", "srv", "/srv/../etc", "/srv/./x"] {
-        let told = changed("/var/lib/postgresql/15/main", bad);
+        let problems = problems_with_line_replaced("/var/lib/postgresql/15/main", bad);
         assert!(
-            told.len() == 1 && told[0].starts_with("module.toml:10: replicate.directory: found "),
-            "{bad}: {told:?}"
+            problems.len() == 1
+                && problems[0].starts_with("module.toml:10: replicate.directory: found "),
+            "{bad}: {problems:?}"
         );
     }
-    let folder = Folder::new();
-    let inside = folder.path().join("data").display().to_string();
-    let above = folder.path().parent().unwrap().display().to_string();
+    let dir = TempConfigDir::new();
+    let inside = dir.path().join("data").display().to_string();
+    let above = dir.path().parent().unwrap().display().to_string();
     for bad in [inside, above] {
-        folder.module("m", &MODULE.replace("/var/lib/postgresql/15/main", &bad));
-        let told = folder.told(load_module(folder.path(), "m", &folder.cluster()));
+        dir.write_module("m", &MODULE.replace("/var/lib/postgresql/15/main", &bad));
+        let problems = dir.problem_lines(load_module(dir.path(), "m", &dir.cluster()));
         assert!(
-            told.len() == 1 && told[0].contains("apart from the configuration's"),
-            "{told:?}"
+            problems.len() == 1
+                && problems[0].contains("does not overlap the configuration directory"),
+            "{problems:?}"
         );
     }
 }
 
 #[test]
-fn one_way_to_run() {
-    let told = |application: &str| {
+fn application_requires_exactly_one_valid_launch_method() {
+    let problems = |application: &str| {
         let (top, rest) = MODULE.split_once("[application]").unwrap();
         let (_, checks) = rest.split_once("[[check]]").unwrap();
-        module(&format!(
+        module_problems(&format!(
             "{top}[application]\n{application}\n\n[[check]]{checks}"
         ))
         .join("\n")
     };
     insta::assert_snapshot!(
         [
-            told(""),
-            told("unit = \"a.service\"\nrun = [\"/bin/x\"]"),
-            told("start = \"start\""),
-            told("start = \"start\"\nstop = \"module.toml\""),
-            told("start = \"start\"\nstop = \"../m/stop\""),
-            told("unit = \"postgresql\""),
-            told("run = \"/bin/x\""),
-            told("run = [\"\"]"),
+            problems(""),
+            problems("unit = \"a.service\"\nrun = [\"/bin/x\"]"),
+            problems("start = \"start\""),
+            problems("start = \"start\"\nstop = \"module.toml\""),
+            problems("start = \"start\"\nstop = \"../m/stop\""),
+            problems("unit = \"postgresql\""),
+            problems("run = \"/bin/x\""),
+            problems("run = [\"\"]"),
         ]
         .join("\n")
     );
 }
 
 #[test]
-fn checks_have_the_keys_of_their_kind_and_no_others() {
-    let told = |check: &str| {
+fn check_keys_must_match_check_kind() {
+    let problems = |check: &str| {
         let (top, _) = MODULE.split_once("[[check]]").unwrap();
-        module(&format!("{top}[[check]]\n{check}\n")).join("\n")
+        module_problems(&format!("{top}[[check]]\n{check}\n")).join("\n")
     };
     insta::assert_snapshot!(
         [
-            told("kind = \"tcp\"\naddress = \"10.0.0.1\"\nurl = \"http://x/\""),
-            told("kind = \"tcp\"\naddress = \"10.0.0.1:0\""),
-            told("kind = \"ping\"\naddress = \"host\"\ncount = 1"),
-            told("kind = \"process\""),
-            told("kind = \"process\"\nprocess = \"x\"\ncount = 0"),
-            told("kind = \"http\"\nurl = \"https://10.0.0.1/\"\nstatus = 20"),
-            told("kind = \"http\"\nurl = \"http:///x\""),
-            told("kind = \"unit\"\nunit = \"x\""),
-            told("kind = \"script\"\nscript = \"look\""),
-            told("kind = \"module\"\nmodule = \"m\""),
-            told("address = \"10.0.0.1:80\"\ncolour = 1"),
-            told("kind = \"ping\"\naddress = \"10.0.0.9\"\n[[check]]\nkind = \"ping\"\naddress = \"10.0.0.8\""),
+            problems("kind = \"tcp\"\naddress = \"10.0.0.1\"\nurl = \"http://x/\""),
+            problems("kind = \"tcp\"\naddress = \"10.0.0.1:0\""),
+            problems("kind = \"ping\"\naddress = \"host\"\ncount = 1"),
+            problems("kind = \"process\""),
+            problems("kind = \"process\"\nprocess = \"x\"\ncount = 0"),
+            problems("kind = \"http\"\nurl = \"https://10.0.0.1/\"\nstatus = 20"),
+            problems("kind = \"http\"\nurl = \"http:///x\""),
+            problems("kind = \"unit\"\nunit = \"x\""),
+            problems("kind = \"script\"\nscript = \"look\""),
+            problems("kind = \"module\"\nmodule = \"m\""),
+            problems("address = \"10.0.0.1:80\"\ncolour = 1"),
+            problems("kind = \"ping\"\naddress = \"10.0.0.9\"\n[[check]]\nkind = \"ping\"\naddress = \"10.0.0.8\""),
         ]
         .join("\n")
     );
 }
 
 #[test]
-fn actions_must_be_possible() {
-    let without = "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\n[[check]]\nkind = \"ping\"\naddress = \"10.0.0.9\"\n";
+fn impossible_failure_actions_are_rejected() {
+    let without_application = "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\n[[check]]\nkind = \"ping\"\naddress = \"10.0.0.9\"\n";
     let farm = "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n[[check]]\nkind = \"ping\"\naddress = \"10.0.0.9\"\n";
     insta::assert_snapshot!(
         [
-            module(without).join("\n"),
-            module(&format!("{without}on_failure = \"restart\"")).join("\n"),
-            module(&format!("{without}on_failure = \"failover\"")).join("\n"),
-            module(&format!("{farm}on_failure = \"failover\"")).join("\n"),
+            module_problems(without_application).join("\n"),
+            module_problems(&format!("{without_application}on_failure = \"restart\"")).join("\n"),
+            module_problems(&format!("{without_application}on_failure = \"failover\"")).join("\n"),
+            module_problems(&format!("{farm}on_failure = \"failover\"")).join("\n"),
         ]
         .join("\n")
     );
 }
 
 #[test]
-fn a_kind_has_its_own_keys() {
+fn module_keys_must_match_module_kind() {
     let farm = "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n";
     insta::assert_snapshot!(
         [
-            module(&format!(
+            module_problems(&format!(
                 "{farm}ack = \"disk\"\nfailback = true\n[[replicate]]\ndirectory = \"/srv\"\n"
             ))
             .join("\n"),
-            module(&MODULE.replace(
+            module_problems(&MODULE.replace(
                 "[application]",
                 "[farm]\nlost_after = \"1s\"\n[application]"
             ))
             .join("\n"),
-            module(&MODULE.replace("kind = \"mirror\"  ", "kind = \"mirrored\"  ")).join("\n"),
-            module("schema = 1\nkind = \"service\"\nnodes = [\"node1\", \"node2\"]\n").join("\n"),
-            module("schema = 1\nkind = \"mirror\"\nnodes = [\"node1\", \"node1\"]\n").join("\n"),
+            module_problems(&MODULE.replace("kind = \"mirror\"  ", "kind = \"mirrored\"  "))
+                .join("\n"),
+            module_problems("schema = 1\nkind = \"service\"\nnodes = [\"node1\", \"node2\"]\n")
+                .join("\n"),
+            module_problems("schema = 1\nkind = \"mirror\"\nnodes = [\"node1\", \"node1\"]\n")
+                .join("\n"),
         ]
         .join("\n")
     );
 }
 
 #[test]
-fn addresses_of_scripts() {
-    let told = |more: &str| changed("interface = \"eth0\" ", more).join("\n");
+fn invalid_address_script_settings_are_rejected() {
+    let problems =
+        |extra: &str| problems_with_line_replaced("interface = \"eth0\" ", extra).join("\n");
     insta::assert_snapshot!(
         [
-            told("script = \"start\"\ninterface = \"eth0\"\non_loss = \"restore\" "),
-            told("script = \"nowhere\" "),
-            told("script_timeout = \"5s\" "),
-            told("script = \"start\"\nscript_timeout = \"5\" "),
+            problems("script = \"start\"\ninterface = \"eth0\"\non_loss = \"restore\" "),
+            problems("script = \"nowhere\" "),
+            problems("script_timeout = \"5s\" "),
+            problems("script = \"start\"\nscript_timeout = \"5\" "),
         ]
         .join("\n")
     );
 }
 
-/// Edited on Windows, it was "not found" at its start, where everybody saw it.
+/// Regression test: a script with CRLF line endings failed at start with a misleading "not found"
+/// error.
 #[test]
-fn a_script_with_lines_of_windows() {
-    let folder = Folder::new();
-    folder.module("m", "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\n[application]\nstart = \"start\"\nstop = \"stop\"\n");
-    folder.write("modules/m/start", "#!/bin/sh\r\nexit 0\r\n");
-    let told = load_module(folder.path(), "m", &folder.cluster()).unwrap_err();
+fn script_with_crlf_line_endings_is_rejected() {
+    let dir = TempConfigDir::new();
+    dir.write_module("m", "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\n[application]\nstart = \"start\"\nstop = \"stop\"\n");
+    dir.write("modules/m/start", "#!/bin/sh\r\nexit 0\r\n");
+    let problems = load_module(dir.path(), "m", &dir.cluster()).unwrap_err();
     assert!(
-        told.len() == 1 && told[0].found.contains("end as on Windows"),
-        "{told:?}"
+        problems.len() == 1 && problems[0].found.contains("has Windows line endings"),
+        "{problems:?}"
     );
 }
 
 #[test]
-fn farms() {
-    let told = |more: &str| {
-        module(&format!(
-            "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n{more}"
+fn invalid_farm_settings_are_rejected() {
+    let problems = |extra: &str| {
+        module_problems(&format!(
+            "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n{extra}"
         ))
         .join("\n")
     };
@@ -412,39 +434,39 @@ fn farms() {
     let rule = "[[load_balancing]]\nprotocol = \"tcp\"\nport = 80\n";
     insta::assert_snapshot!(
         [
-            told(address),
-            told(rule),
-            told(&format!("{address}{rule}{rule}affinity = \"client\"\n")),
-            told(&format!("{address}{rule}[farm]\nlost_after = \"100ms\"\nweights = {{ node1 = 0, node2 = 0, node3 = 1 }}\nx = 1\n")),
-            told(&format!("{address}[farm.priorities]\nnode1 = 1\n")),
-            told(&format!("{address}[farm.priorities]\nnode1 = 1\nnode2 = 1\n")),
-            told(&format!("{address}[farm.priorities]\nnode1 = 1\nnode2 = 2\n")),
-            told(&format!("{address}{rule}[farm]\nlost_after = \"2m\"\n")),
-            told(&format!("{address}on_loss = \"failover\"\n{rule}")),
-            told(&format!("{address}script = \"start\"\n{rule}")),
+            problems(address),
+            problems(rule),
+            problems(&format!("{address}{rule}{rule}affinity = \"client\"\n")),
+            problems(&format!("{address}{rule}[farm]\nlost_after = \"100ms\"\nweights = {{ node1 = 0, node2 = 0, node3 = 1 }}\nx = 1\n")),
+            problems(&format!("{address}[farm.priorities]\nnode1 = 1\n")),
+            problems(&format!("{address}[farm.priorities]\nnode1 = 1\nnode2 = 1\n")),
+            problems(&format!("{address}[farm.priorities]\nnode1 = 1\nnode2 = 2\n")),
+            problems(&format!("{address}{rule}[farm]\nlost_after = \"2m\"\n")),
+            problems(&format!("{address}on_loss = \"failover\"\n{rule}")),
+            problems(&format!("{address}script = \"start\"\n{rule}")),
         ]
         .join("\n")
     );
 }
 
 #[test]
-fn modules_must_go_together() {
-    let folder = Folder::new();
-    folder.module(
+fn conflicts_between_modules_are_rejected() {
+    let dir = TempConfigDir::new();
+    dir.write_module(
         "a",
         &format!(
             "depends_on = [\"b\"]\n{}",
             MODULE.replace("address = \"10.0.0.100/24\"", "address = \"10.0.0.101/24\"")
         ),
     );
-    folder.module(
+    dir.write_module(
         "b",
         &format!(
             "depends_on = [\"c\"]\n{}",
             MODULE.replace("/var/lib/postgresql/15/main", "/var/lib/postgresql/15")
         ),
     );
-    folder.module(
+    dir.write_module(
         "c",
         &format!(
             "depends_on = [\"a\", \"s\"]\n{}",
@@ -453,24 +475,27 @@ fn modules_must_go_together() {
                 .replace("10.0.0.100/24", "10.0.0.102/24")
         ),
     );
-    folder.module("s", "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\nvirtual_ip = [{ address = \"10.0.0.100/24\" }]\n");
-    let (_, modules) = load_all(folder.path()).unwrap();
-    let told: Vec<String> = modules
+    dir.write_module("s", "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\nvirtual_ip = [{ address = \"10.0.0.100/24\" }]\n");
+    let (_, modules) = load_all(dir.path()).unwrap();
+    let problems: Vec<String> = modules
         .into_iter()
-        .flat_map(|(_, module)| folder.told(module))
+        .flat_map(|(_, module)| dir.problem_lines(module))
         .collect();
-    insta::assert_snapshot!(told.join("\n"));
+    insta::assert_snapshot!(problems.join("\n"));
 }
 
 #[test]
-fn folders_must_have_a_modules_name() {
-    let folder = Folder::new();
-    folder.module("a b", MODULE);
-    let cluster = folder.cluster();
-    let told = folder.told(load_module(folder.path(), "a b", &cluster));
-    assert!(told[0].starts_with("modules/a b/module.toml: found a folder named \"a b\", expected a module's name: at most 64"), "{told:?}");
+fn module_directory_name_must_be_valid() {
+    let dir = TempConfigDir::new();
+    dir.write_module("a b", MODULE);
+    let cluster = dir.cluster();
+    let problems = dir.problem_lines(load_module(dir.path(), "a b", &cluster));
+    assert!(problems[0].starts_with("modules/a b/module.toml: found a directory named \"a b\", expected a module's name: at most 64"), "{problems:?}");
     assert!(
-        folder.told(load_module(folder.path(), "../..", &cluster))[0].contains("a module's name")
+        dir.problem_lines(load_module(dir.path(), "../..", &cluster))[0]
+            .contains("a module's name")
     );
-    assert!(folder.told(load_module(folder.path(), "none", &cluster))[0].contains("No such file"));
+    assert!(
+        dir.problem_lines(load_module(dir.path(), "none", &cluster))[0].contains("No such file")
+    );
 }

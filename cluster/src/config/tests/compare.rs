@@ -1,4 +1,5 @@
-//! Two nodes are alike, or it is said how they are not.
+//! Tests of the comparison of two nodes: equal nodes have no findings, and each difference is
+//! reported.
 
 use super::*;
 
@@ -25,12 +26,12 @@ fn facts(node: &str) -> NodeFacts {
     }
 }
 
-fn told(a: &NodeFacts, b: &NodeFacts) -> Vec<String> {
+fn finding_lines(a: &NodeFacts, b: &NodeFacts) -> Vec<String> {
     compare(a, b).iter().map(ConfigFinding::to_string).collect()
 }
 
 #[test]
-fn alike() {
+fn equal_nodes_have_no_findings() {
     assert_eq!(compare(&facts("n1"), &facts("n2")), []);
     let root = Owner {
         uid: 0,
@@ -44,28 +45,28 @@ fn alike() {
     assert_eq!(
         compare(&facts("n1"), &empty),
         [],
-        "a new directory that is still root's gets its owner with the data"
+        "a new directory that is still owned by root gets its owner from the resync"
     );
 }
 
 #[test]
-fn files_version_and_clock() {
+fn file_version_and_clock_differences_are_reported() {
     let mut other = facts("n2");
     other.cluster = "x".into();
     other.modules.insert("db".into(), "x".into());
     other.modules.remove("web");
     other.version = "1.2.4".into();
     other.clock -= 90_000;
-    insta::assert_snapshot!(told(&facts("n1"), &other).join("\n"));
+    insta::assert_snapshot!(finding_lines(&facts("n1"), &other).join("\n"));
 }
 
 #[test]
-fn owners_of_data() {
+fn mismatched_data_owners_are_reported() {
     let with = |change: &dyn Fn(&mut NodeFacts)| {
         let mut other = facts("n2");
         other.owners.clear();
         change(&mut other);
-        told(&facts("n1"), &other).join("\n")
+        finding_lines(&facts("n1"), &other).join("\n")
     };
     insta::assert_snapshot!(
         [
@@ -82,7 +83,7 @@ fn owners_of_data() {
         ]
         .join("\n")
     );
-    // From a directory service on both: no file shows it.
+    // A user that both nodes get from a directory service appears in neither local file.
     let (mut a, mut b) = (facts("n1"), facts("n2"));
     a.users.remove("postgres");
     b.users.remove("postgres");
@@ -90,7 +91,7 @@ fn owners_of_data() {
 }
 
 #[test]
-fn they_travel() {
+fn node_facts_survive_serialization() {
     let facts = facts("n1");
     assert_eq!(
         rmp_serde::from_slice::<NodeFacts>(&rmp_serde::to_vec_named(&facts).unwrap()).unwrap(),
@@ -103,23 +104,23 @@ fn they_travel() {
 }
 
 #[test]
-fn of_this_machine() {
-    use crate::config::tests::{Folder, MODULE};
-    let folder = Folder::new();
+fn facts_are_collected_from_local_host() {
+    use crate::config::tests::{MODULE, TempConfigDir};
+    let dir = TempConfigDir::new();
     let data = tempfile::tempdir().unwrap();
-    folder.module(
+    dir.write_module(
         "db",
         &MODULE.replace(
             "/var/lib/postgresql/15/main",
             &data.path().display().to_string(),
         ),
     );
-    let (cluster, modules) = crate::config::load_all(folder.path()).unwrap();
+    let (cluster, modules) = crate::config::load_all(dir.path()).unwrap();
     let modules: Vec<Module> = modules
         .into_iter()
         .map(|(_, module)| module.unwrap())
         .collect();
-    let facts = facts_for_compare(&cluster, &modules, "node1", "1.0");
+    let facts = gather_facts(&cluster, &modules, "node1", "1.0");
     let metadata = data.path().metadata().unwrap();
     let owner = &facts.owners[&data.path().display().to_string()];
     assert_eq!((owner.uid, owner.gid), (metadata.uid(), metadata.gid()));

@@ -1,4 +1,4 @@
-//! What must load, and as what.
+//! Valid configurations, and the values that they load as.
 
 use super::*;
 use crate::NodeId;
@@ -6,16 +6,16 @@ use crate::heartbeat::Profile;
 use fsrepl::node::options::Ack;
 use std::time::Duration;
 
-const fn s(seconds: u64) -> Duration {
+const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
 #[test]
-fn the_contracts_cluster() {
-    let folder = Folder::new();
-    let cluster = folder.cluster();
+fn reference_cluster_loads() {
+    let dir = TempConfigDir::new();
+    let cluster = dir.cluster();
     assert_eq!(cluster.name, "demo");
-    assert_eq!(cluster.key_file, folder.path().join("cluster.key"));
+    assert_eq!(cluster.key_file, dir.path().join("cluster.key"));
     assert_eq!(cluster.profile, Profile::LAN);
     assert_eq!(
         cluster.ports,
@@ -52,7 +52,7 @@ fn the_contracts_cluster() {
             },
         ]
     );
-    let key_file = folder.path().join("witness.key");
+    let key_file = dir.path().join("witness.key");
     assert_eq!(
         cluster.quorum,
         Some(Quorum::Witness {
@@ -70,14 +70,14 @@ fn the_contracts_cluster() {
 }
 
 #[test]
-fn the_contracts_module() {
-    let folder = Folder::new();
-    folder.module("db", MODULE);
-    let module = load_module(folder.path(), "db", &folder.cluster()).unwrap();
-    let home = folder.path().join("modules/db");
+fn reference_module_loads() {
+    let dir = TempConfigDir::new();
+    dir.write_module("db", MODULE);
+    let module = load_module(dir.path(), "db", &dir.cluster()).unwrap();
+    let module_dir = dir.path().join("modules/db");
     assert_eq!(
-        (module.name.as_str(), &module.folder, module.kind),
-        ("db", &home, ModuleKind::Mirror)
+        (module.name.as_str(), &module.dir, module.kind),
+        ("db", &module_dir, ModuleKind::Mirror)
     );
     assert_eq!(
         (&module.nodes[..], module.preferred),
@@ -89,7 +89,7 @@ fn the_contracts_module() {
     );
     assert_eq!(
         module.replicate,
-        [Replicate {
+        [ReplicateConfig {
             name: "data".into(),
             directory: "/var/lib/postgresql/15/main".into(),
             exclude: vec!["/postmaster.pid".into(), "/pg_stat_tmp/**".into()],
@@ -103,7 +103,7 @@ fn the_contracts_module() {
             address: "10.0.0.100".parse().unwrap(),
             prefix: 24,
             interface: Some("eth0".into()),
-            on_loss: LostAddress::Restore,
+            on_loss: AddressLossPolicy::Restore,
             reset_connections: true,
             script: None,
         }]
@@ -112,14 +112,14 @@ fn the_contracts_module() {
         module.application,
         Some(Application {
             launch: Launch::Scripts {
-                start: home.join("start"),
-                stop: home.join("stop")
+                start: module_dir.join("start"),
+                stop: module_dir.join("stop")
             },
             probe: None,
-            start_timeout: s(60),
-            stop_timeout: s(60),
+            start_timeout: secs(60),
+            stop_timeout: secs(60),
             max_restarts: 3,
-            restart_window: s(86_400),
+            restart_window: secs(86_400),
         })
     );
     assert_eq!(
@@ -129,12 +129,12 @@ fn the_contracts_module() {
             kind: CheckKind::Tcp {
                 addresses: vec!["10.0.0.100:5432".parse().unwrap()]
             },
-            timing: Timing {
-                interval: s(5),
-                timeout: s(3),
+            timing: CheckTiming {
+                interval: secs(5),
+                timeout: secs(3),
                 rise: 1,
                 fall: 2,
-                grace: s(0)
+                grace: secs(0)
             },
             on_failure: FailurePolicy::Restart,
         }]
@@ -143,13 +143,13 @@ fn the_contracts_module() {
 }
 
 #[test]
-fn a_port_means_the_modules_own_addresses() {
-    let folder = Folder::new();
-    folder.module(
+fn check_port_expands_to_virtual_addresses() {
+    let dir = TempConfigDir::new();
+    dir.write_module(
         "db",
         &MODULE.replace("address = \"10.0.0.100:5432\"", "port = 5432"),
     );
-    let module = load_module(folder.path(), "db", &folder.cluster()).unwrap();
+    let module = load_module(dir.path(), "db", &dir.cluster()).unwrap();
     assert_eq!(
         module.checks[0].kind,
         CheckKind::Tcp {
@@ -159,9 +159,9 @@ fn a_port_means_the_modules_own_addresses() {
 }
 
 #[test]
-fn a_cluster_with_everything() {
-    let folder = Folder::new();
-    folder.write(
+fn cluster_with_all_options_loads() {
+    let dir = TempConfigDir::new();
+    dir.write(
         "cluster.toml",
         r#"
 schema = 1
@@ -180,13 +180,13 @@ notify = { command = ["/bin/tell"], webhook = "https://hooks.example.org/x", mai
 http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file = "token" }
 "#,
     );
-    let cluster = folder.cluster();
-    let at = |name: &str| folder.path().join(name);
+    let cluster = dir.cluster();
+    let at = |name: &str| dir.path().join(name);
     assert_eq!(
         cluster.profile,
         Profile {
-            pulse: Duration::from_millis(500),
-            settle: s(120),
+            heartbeat_interval: Duration::from_millis(500),
+            settle: secs(120),
             ..Profile::WAN
         }
     );
@@ -210,8 +210,8 @@ http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file =
         cluster.fence,
         Some(Fence {
             command,
-            timeout: s(10),
-            delay: s(5)
+            timeout: secs(10),
+            delay: secs(5)
         })
     );
     assert_eq!(
@@ -243,7 +243,7 @@ http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file =
     );
 }
 
-const THREE: &str = r#"
+const THREE_NODES: &str = r#"
 schema = 1
 name = "three"
 key_file = "k"
@@ -259,10 +259,10 @@ addresses = ["10.0.0.3"]
 "#;
 
 #[test]
-fn a_farm() {
-    let folder = Folder::new();
-    folder.write("cluster.toml", THREE);
-    folder.module(
+fn farm_with_weights_and_rules_loads() {
+    let dir = TempConfigDir::new();
+    dir.write("cluster.toml", THREE_NODES);
+    dir.write_module(
         "web",
         r#"
 schema = 1
@@ -286,15 +286,15 @@ lost_after = "2s"
 run = ["/usr/sbin/nginx", "-g", "daemon off;"]
 "#,
     );
-    let module = load_module(folder.path(), "web", &folder.cluster()).unwrap();
+    let module = load_module(dir.path(), "web", &dir.cluster()).unwrap();
     let farm = module.farm.unwrap();
     assert_eq!(
         (farm.weights, farm.priorities, farm.lost_after),
-        (vec![2, 1, 0], None, s(2))
+        (vec![2, 1, 0], None, secs(2))
     );
     assert_eq!(
         farm.balance[0],
-        Balance {
+        BalanceRule {
             name: "web".into(),
             protocol: Protocol::Tcp,
             port: 80,
@@ -309,47 +309,47 @@ run = ["/usr/sbin/nginx", "-g", "daemon off;"]
 }
 
 #[test]
-fn a_farm_behind_a_load_balancer_and_a_chain() {
-    let folder = Folder::new();
-    folder.write("cluster.toml", THREE);
-    folder.module(
+fn addressless_and_chain_farms_load() {
+    let dir = TempConfigDir::new();
+    dir.write("cluster.toml", THREE_NODES);
+    dir.write_module(
         "plain",
         "schema = 1\nkind = \"farm\"\nnodes = [\"n1\", \"n2\"]\n",
     );
-    let plain = load_module(folder.path(), "plain", &folder.cluster()).unwrap();
+    let plain = load_module(dir.path(), "plain", &dir.cluster()).unwrap();
     assert_eq!(plain.farm.unwrap().balance, []);
-    folder.module(
+    dir.write_module(
         "chain",
         "schema = 1\nkind = \"farm\"\nnodes = [\"n3\", \"n1\"]\nvirtual_ip = [{ address = \"10.0.0.9/24\" }]\nload_balancing = [{ protocol = \"tcp\", port = 80 }]\n[farm.priorities]\nn1 = 1\nn3 = 5\n",
     );
-    let chain = load_module(folder.path(), "chain", &folder.cluster()).unwrap();
+    let chain = load_module(dir.path(), "chain", &dir.cluster()).unwrap();
     assert_eq!(chain.farm.unwrap().priorities, Some(vec![5, 1]));
 }
 
 #[test]
-fn an_address_may_be_a_scripts_business() {
-    let folder = Folder::new();
-    folder.module(
+fn address_can_be_managed_by_script() {
+    let dir = TempConfigDir::new();
+    dir.write_module(
         "m",
         &MODULE.replace(
             "interface = \"eth0\" ",
             "script = \"start\"\nscript_timeout = \"5s\" ",
         ),
     );
-    let module = load_module(folder.path(), "m", &folder.cluster()).unwrap();
+    let module = load_module(dir.path(), "m", &dir.cluster()).unwrap();
     let script = module.virtual_ips[0].script.clone().unwrap();
     assert_eq!(
         (script.file, script.timeout),
-        (module.folder.join("start"), Duration::from_secs(5))
+        (module.dir.join("start"), Duration::from_secs(5))
     );
 }
 
 #[test]
-fn every_kind_of_check() {
-    let folder = Folder::new();
-    folder.module("db", MODULE);
-    folder.script("modules/app/look/deep");
-    folder.module(
+fn every_check_kind_loads() {
+    let dir = TempConfigDir::new();
+    dir.write_module("db", MODULE);
+    dir.write_script("modules/app/look/deep");
+    dir.write_module(
         "app",
         r#"
 schema = 1
@@ -392,12 +392,12 @@ module = "db"
 on_failure = "stop"
 "#,
     );
-    let module = load_module(folder.path(), "app", &folder.cluster()).unwrap();
+    let module = load_module(dir.path(), "app", &dir.cluster()).unwrap();
     let kinds: Vec<&CheckKind> = module.checks.iter().map(|check| &check.kind).collect();
     assert_eq!(
         module.checks[0].timing.timeout,
-        s(1),
-        "no longer than the interval"
+        secs(1),
+        "the default timeout must not exceed the interval"
     );
     assert_eq!(
         kinds[0],
@@ -436,7 +436,7 @@ on_failure = "stop"
     assert_eq!(
         kinds[5],
         &CheckKind::Script {
-            script: folder.path().join("modules/app/look/deep")
+            script: dir.path().join("modules/app/look/deep")
         }
     );
     assert_eq!(
@@ -450,16 +450,16 @@ on_failure = "stop"
 }
 
 #[test]
-fn a_mirrors_own_keys() {
-    let folder = Folder::new();
-    folder.module(
+fn mirror_specific_keys_load() {
+    let dir = TempConfigDir::new();
+    dir.write_module(
         "m",
         "schema = 1\nkind = \"mirror\"\nnodes = [\"node2\", \"node1\"]\nack = \"disk\"\nresync_max_rate = \"100MiB/s\"\nkeep_budget = \"2GiB\"\nlow_latency = true\n\
          start_after_power_cut = true\nfailback = true\npreferred_node = \"node2\"\n[[replicate]]\ndirectory = \"/srv//a b/\"\n",
     );
-    let module = load_module(folder.path(), "m", &folder.cluster()).unwrap();
+    let module = load_module(dir.path(), "m", &dir.cluster()).unwrap();
     assert_eq!(
-        (module.ack, module.resync_max_rate, module.keep_budget),
+        (module.ack, module.resync_max_rate, module.snapshot_budget),
         (Ack::Disk, Some(100 << 20), Some(2 << 30))
     );
     assert!(module.low_latency && module.start_after_power_cut && module.failback);
@@ -474,51 +474,63 @@ fn a_mirrors_own_keys() {
 }
 
 #[test]
-fn all_of_a_directory() {
-    let folder = Folder::new();
-    folder.module("b", MODULE);
-    folder.module("a", "schema = 2\n");
-    folder.write("modules/.git/x", "");
-    folder.write("modules/README", "");
-    let (cluster, modules) = load_all(folder.path()).unwrap();
+fn load_all_reports_each_module_separately() {
+    let dir = TempConfigDir::new();
+    dir.write_module("b", MODULE);
+    dir.write_module("a", "schema = 2\n");
+    dir.write("modules/.git/x", "");
+    dir.write("modules/README", "");
+    let (cluster, modules) = load_all(dir.path()).unwrap();
     assert_eq!(cluster.name, "demo");
     let names: Vec<(&str, bool)> = modules
         .iter()
         .map(|(name, module)| (name.as_str(), module.is_ok()))
         .collect();
     assert_eq!(names, [("a", false), ("b", true)]);
-    std::fs::remove_dir_all(folder.path().join("modules")).unwrap();
-    assert_eq!(load_all(folder.path()).unwrap().1.len(), 0);
+    std::fs::remove_dir_all(dir.path().join("modules")).unwrap();
+    assert_eq!(load_all(dir.path()).unwrap().1.len(), 0);
 }
 
 #[test]
-fn the_digest_of_a_folder_is_what_it_does() {
-    let folder = Folder::new();
-    let other = Folder::new();
-    for folder in [&folder, &other] {
-        folder.module("db", MODULE);
-        folder.script("modules/db/lib/part");
+fn directory_digest_covers_names_content_and_executable_bit() {
+    let dir = TempConfigDir::new();
+    let other = TempConfigDir::new();
+    for dir in [&dir, &other] {
+        dir.write_module("db", MODULE);
+        dir.write_script("modules/db/lib/part");
     }
-    let digest = |folder: &Folder| load::folder_digest(&folder.path().join("modules/db")).unwrap();
-    let before = digest(&folder);
+    let digest = |dir: &TempConfigDir| load::module_digest(&dir.path().join("modules/db")).unwrap();
+    let before = digest(&dir);
     assert_eq!(before, digest(&other));
     other.write("modules/db/.start.swp", "");
     other.write("modules/db/start~", "");
-    assert_eq!(before, digest(&other), "what an editor leaves behind");
+    assert_eq!(
+        before,
+        digest(&other),
+        "editor temporary files must be ignored"
+    );
     std::fs::rename(
         other.path().join("modules/db/lib/part"),
         other.path().join("modules/db/lib/port"),
     )
     .unwrap();
-    assert_ne!(before, digest(&other), "a name");
-    folder.write("modules/db/lib/part", "#!/bin/bash\n");
-    assert_ne!(before, digest(&folder), "content");
-    folder.script("modules/db/lib/part");
-    assert_eq!(before, digest(&folder));
-    let part = folder.path().join("modules/db/lib/part");
+    assert_ne!(
+        before,
+        digest(&other),
+        "a changed file name must change the digest"
+    );
+    dir.write("modules/db/lib/part", "#!/bin/bash\n");
+    assert_ne!(before, digest(&dir), "content");
+    dir.write_script("modules/db/lib/part");
+    assert_eq!(before, digest(&dir));
+    let part = dir.path().join("modules/db/lib/part");
     std::fs::set_permissions(&part, std::fs::Permissions::from_mode(0o644)).unwrap();
-    assert_ne!(before, digest(&folder), "the executable bit");
-    std::os::unix::fs::symlink("part", folder.path().join("modules/db/link")).unwrap();
-    let told = load::folder_digest(&folder.path().join("modules/db")).unwrap_err();
-    assert!(told.contains("modules/db/link"), "{told}");
+    assert_ne!(
+        before,
+        digest(&dir),
+        "the executable bit must change the digest"
+    );
+    std::os::unix::fs::symlink("part", dir.path().join("modules/db/link")).unwrap();
+    let err = load::module_digest(&dir.path().join("modules/db")).unwrap_err();
+    assert!(err.contains("modules/db/link"), "{err}");
 }

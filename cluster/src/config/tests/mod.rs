@@ -1,8 +1,10 @@
-//! Files on disk, good and bad, and what is said about them.
+//! Tests that load valid and invalid configuration files from disk and check the reported problems.
 //!
-//! What the document says is true: its examples load, and it knows every key.
+//! They also check the reference documentation: its examples must load, and it must mention every
+//! key.
 //!
-//! Whatever is in a file, it is judged: no input panics, and what is refused is refused with a line that exists.
+//! Property tests check that no input causes a panic and that every problem refers to an existing
+//! line.
 
 mod bad;
 mod good;
@@ -12,7 +14,7 @@ use proptest::prelude::*;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The two files of the contract.
+/// The reference `cluster.toml`. [`MODULE`] is the matching `module.toml`.
 pub(super) const CLUSTER: &str = r#"schema = 1
 name = "demo"
 key_file = "cluster.key"
@@ -70,15 +72,15 @@ fall = 2
 on_failure = "restart"                     # restart | failover | stop | wait | log
 "#;
 
-/// A configuration directory of its own.
-pub(super) struct Folder(tempfile::TempDir);
+/// A temporary configuration directory.
+pub(super) struct TempConfigDir(tempfile::TempDir);
 
-impl Folder {
-    /// With the contract's `cluster.toml`.
-    pub(super) fn new() -> Folder {
-        let folder = Folder(tempfile::tempdir().unwrap());
-        folder.write("cluster.toml", CLUSTER);
-        folder
+impl TempConfigDir {
+    /// Creates a directory that contains the reference `cluster.toml`.
+    pub(super) fn new() -> TempConfigDir {
+        let dir = TempConfigDir(tempfile::tempdir().unwrap());
+        dir.write("cluster.toml", CLUSTER);
+        dir
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -92,28 +94,28 @@ impl Folder {
         path
     }
 
-    pub(super) fn script(&self, path: &str) {
+    pub(super) fn write_script(&self, path: &str) {
         let path = self.write(path, "#!/bin/sh\n");
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// A module's file, with the scripts `start` and `stop` beside it.
-    pub(super) fn module(&self, name: &str, text: &str) {
-        self.module_at(&format!("modules/{name}"), text);
+    /// Writes a module's `module.toml`, with the scripts `start` and `stop` beside it.
+    pub(super) fn write_module(&self, name: &str, text: &str) {
+        self.write_module_at(&format!("modules/{name}"), text);
     }
 
-    pub(super) fn module_at(&self, folder: &str, text: &str) {
-        self.write(&format!("{folder}/module.toml"), text);
-        self.script(&format!("{folder}/start"));
-        self.script(&format!("{folder}/stop"));
+    pub(super) fn write_module_at(&self, dir: &str, text: &str) {
+        self.write(&format!("{dir}/module.toml"), text);
+        self.write_script(&format!("{dir}/start"));
+        self.write_script(&format!("{dir}/stop"));
     }
 
     pub(super) fn cluster(&self) -> Cluster {
         load_cluster(self.path()).unwrap()
     }
 
-    /// The problems as an operator reads them, with the directory left out.
-    pub(super) fn told<T>(&self, outcome: Result<T, Vec<Problem>>) -> Vec<String> {
+    /// Returns the problems as they are shown to the operator, without the directory prefix.
+    pub(super) fn problem_lines<T>(&self, outcome: Result<T, Vec<Problem>>) -> Vec<String> {
         let problems = outcome.err().unwrap_or_default();
         problems
             .iter()
@@ -128,7 +130,7 @@ impl Folder {
 
 const DOCUMENT: &str = include_str!("../../../../docs/configuration.md");
 
-/// The whole files among the examples.
+/// Returns the examples in the documentation that are complete files.
 fn examples() -> Vec<&'static str> {
     let blocks = DOCUMENT
         .split("```toml\n")
@@ -138,26 +140,25 @@ fn examples() -> Vec<&'static str> {
 }
 
 #[test]
-fn its_examples_load() {
-    let folder = Folder::new();
+fn documented_examples_load() {
+    let dir = TempConfigDir::new();
     let (modules, clusters): (Vec<_>, Vec<_>) = examples()
         .into_iter()
         .partition(|text| text.contains("kind = \"mirror\""));
     assert_eq!((clusters.len(), modules.len()), (1, 1));
-    folder.write("cluster.toml", clusters[0]);
-    folder.module("db", modules[0]);
-    load_module(folder.path(), "db", &folder.cluster())
-        .unwrap_or_else(|problems| panic!("{problems:?}"));
+    dir.write("cluster.toml", clusters[0]);
+    dir.write_module("db", modules[0]);
+    load_module(dir.path(), "db", &dir.cluster()).unwrap_or_else(|problems| panic!("{problems:?}"));
 }
 
 #[test]
-fn it_knows_every_key() {
-    let folder = Folder::new();
+fn every_key_is_documented() {
+    let dir = TempConfigDir::new();
     let nodes = "kind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n";
-    // What an unknown key could have been is every key of its table.
-    folder.write("cluster.toml", "zzzzzzzz = 1\nnode = [{ zzzzzzzz = 1 }]\n[quorum]\nzzzzzzzz = 1\n[times]\nzzzzzzzz = 1\n[ports]\nzzzzzzzz = 1\n[http]\nzzzzzzzz = 1\n[fence]\nzzzzzzzz = 1\n[notify]\nzzzzzzzz = 1\n");
-    let mut told = folder.told(load_cluster(folder.path()));
-    folder.write("cluster.toml", CLUSTER);
+    // The error for an unknown key lists every valid key of its table.
+    dir.write("cluster.toml", "zzzzzzzz = 1\nnode = [{ zzzzzzzz = 1 }]\n[quorum]\nzzzzzzzz = 1\n[times]\nzzzzzzzz = 1\n[ports]\nzzzzzzzz = 1\n[http]\nzzzzzzzz = 1\n[fence]\nzzzzzzzz = 1\n[notify]\nzzzzzzzz = 1\n");
+    let mut problems = dir.problem_lines(load_cluster(dir.path()));
+    dir.write("cluster.toml", CLUSTER);
     for (kind, tables) in [
         (
             nodes,
@@ -168,34 +169,34 @@ fn it_knows_every_key() {
             "[[replicate]]\nzzzzzzzz = 1\n[application]\nzzzzzzzz = 1\n",
         ),
     ] {
-        folder.module("m", &format!("zzzzzzzz = 1\n{kind}{tables}"));
-        told.extend(folder.told(load_module(folder.path(), "m", &folder.cluster())));
+        dir.write_module("m", &format!("zzzzzzzz = 1\n{kind}{tables}"));
+        problems.extend(dir.problem_lines(load_module(dir.path(), "m", &dir.cluster())));
     }
-    let unknown: Vec<&str> = told
+    let unknown: Vec<&str> = problems
         .iter()
         .filter_map(|line| line.split_once("an unknown key, expected "))
         .map(|(_, keys)| keys)
         .collect();
-    assert_eq!(unknown.len(), 8 + 5 + 3, "{told:#?}");
+    assert_eq!(unknown.len(), 8 + 5 + 3, "{problems:#?}");
     for key in unknown
         .iter()
         .flat_map(|keys| keys.split([',', ' ']))
         .filter(|key| !key.is_empty() && *key != "or")
     {
-        let written = [
+        let forms = [
             format!("`{key}`"),
             format!("[{key}]"),
             format!("] {key}`"),
             format!("`{key}`,"),
         ];
         assert!(
-            written.iter().any(|form| DOCUMENT.contains(form.as_str())),
-            "{key} is not in the document"
+            forms.iter().any(|form| DOCUMENT.contains(form.as_str())),
+            "{key} is not documented"
         );
     }
 }
 
-/// The contract's files with a part replaced by something else.
+/// Generates variants of a reference file in which one range is replaced with other text.
 fn mangled(text: &'static str) -> impl Strategy<Value = String> {
     let other = prop_oneof![
         Just(String::new()),
@@ -217,9 +218,12 @@ fn mangled(text: &'static str) -> impl Strategy<Value = String> {
     })
 }
 
-fn judged<T>(outcome: Result<T, Vec<Problem>>, text: &str) {
+fn assert_problems_are_well_formed<T>(outcome: Result<T, Vec<Problem>>, text: &str) {
     let Err(problems) = outcome else { return };
-    assert!(!problems.is_empty(), "refused without a reason");
+    assert!(
+        !problems.is_empty(),
+        "the file was rejected without any problem being reported"
+    );
     for problem in problems {
         assert!(problem.line <= text.split('\n').count(), "{problem}");
         assert!(!problem.to_string().contains('\n'), "{problem:?}");
@@ -230,21 +234,21 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_cluster_file_is_judged(text in prop_oneof![mangled(CLUSTER), "(?s).{0,200}"]) {
-        let folder = Folder::new();
-        folder.write("cluster.toml", &text);
-        judged(load_cluster(folder.path()), &text);
+    fn arbitrary_cluster_file_never_panics(text in prop_oneof![mangled(CLUSTER), "(?s).{0,200}"]) {
+        let dir = TempConfigDir::new();
+        dir.write("cluster.toml", &text);
+        assert_problems_are_well_formed(load_cluster(dir.path()), &text);
     }
 
     #[test]
-    fn any_module_file_is_judged(text in prop_oneof![mangled(MODULE), "(?s).{0,200}"]) {
-        let folder = Folder::new();
-        folder.module("m", &text);
-        judged(load_module(folder.path(), "m", &folder.cluster()), &text);
+    fn arbitrary_module_file_never_panics(text in prop_oneof![mangled(MODULE), "(?s).{0,200}"]) {
+        let dir = TempConfigDir::new();
+        dir.write_module("m", &text);
+        assert_problems_are_well_formed(load_module(dir.path(), "m", &dir.cluster()), &text);
     }
 
     #[test]
-    fn any_words_are_judged(text in "(?s).{0,200}") {
-        let _ = (words::duration(&text), words::rate(&text), words::is_name(&text), words::nearest(&text, ["address", "name"]));
+    fn value_parsers_never_panic(text in "(?s).{0,200}") {
+        let _ = (parse::duration(&text), parse::rate(&text), parse::is_name(&text), parse::closest_match(&text, ["address", "name"]));
     }
 }

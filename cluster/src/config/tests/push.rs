@@ -1,62 +1,63 @@
-//! A configuration goes from one directory to another, whole or not at all.
+//! Tests of pushing a configuration from one directory to another, which must be atomic.
 
 use super::*;
 use crate::config::load_all;
-use crate::config::tests::{CLUSTER, Folder, MODULE};
+use crate::config::tests::{CLUSTER, MODULE, TempConfigDir};
 use std::os::unix::fs::MetadataExt;
 
-/// A configuration directory inside a directory of its own, so that what is made beside it is seen.
-fn home(folder: &Folder) -> PathBuf {
-    folder.path().join("etc")
+/// Returns the configuration directory. It is nested in the temporary directory, so that tests can
+/// see what is created beside it.
+fn config_dir(dir: &TempConfigDir) -> PathBuf {
+    dir.path().join("etc")
 }
 
-fn target() -> Folder {
-    let folder = Folder::new();
-    folder.write("etc/cluster.toml", CLUSTER);
-    folder.module_at(
+fn target() -> TempConfigDir {
+    let dir = TempConfigDir::new();
+    dir.write("etc/cluster.toml", CLUSTER);
+    dir.write_module_at(
         "etc/modules/old",
         &MODULE
             .replace("/var/lib/postgresql", "/srv")
             .replace("10.0.0.100/24", "10.0.0.101/24"),
     );
-    folder.write("etc/cluster.key", "understudy-keys 1\n");
-    folder.write("etc/fence/ipmi", "x");
-    folder.write(
+    dir.write("etc/cluster.key", "understudy-keys 1\n");
+    dir.write("etc/fence/ipmi", "x");
+    dir.write(
         "etc/modules/old/tls.key",
         "-----BEGIN PRIVATE KEY-----\nabc\n",
     );
-    folder.module_at("etc/modules/db", MODULE);
-    folder.write(
+    dir.write_module_at("etc/modules/db", MODULE);
+    dir.write(
         "etc/modules/db/tls.key",
         "-----BEGIN PRIVATE KEY-----\nabc\n",
     );
     fs::set_permissions(
-        home(&folder).join("cluster.key"),
+        config_dir(&dir).join("cluster.key"),
         fs::Permissions::from_mode(0o600),
     )
     .unwrap();
-    folder
+    dir
 }
 
-fn source() -> Folder {
-    let folder = Folder::new();
-    folder.module("db", MODULE);
-    folder.write("modules/db/sql/look.sql", "select 1;\n");
-    folder.write("modules/db/secret", "# mine\nunderstudy-keys 1\n00 11\n");
-    folder.write("modules/db/.hidden", "x");
-    folder.write("cluster.key", "understudy-keys 1\n");
-    folder
+fn source() -> TempConfigDir {
+    let dir = TempConfigDir::new();
+    dir.write_module("db", MODULE);
+    dir.write("modules/db/sql/look.sql", "select 1;\n");
+    dir.write("modules/db/secret", "# mine\nunderstudy-keys 1\n00 11\n");
+    dir.write("modules/db/.hidden", "x");
+    dir.write("cluster.key", "understudy-keys 1\n");
+    dir
 }
 
 #[test]
-fn what_travels() {
+fn pack_omits_keys_and_hidden_files() {
     let images = pack(source().path()).unwrap();
-    let told: Vec<(&str, u32)> = images
+    let message: Vec<(&str, u32)> = images
         .iter()
         .map(|image| (image.path.as_str(), image.mode))
         .collect();
     assert_eq!(
-        told,
+        message,
         [
             ("cluster.toml", 0o644),
             ("modules/db/module.toml", 0o644),
@@ -73,12 +74,12 @@ fn what_travels() {
 }
 
 #[test]
-fn it_arrives_as_a_whole_and_what_never_travels_stays() {
+fn unpack_replaces_config_and_preserves_local_files() {
     let (source, target) = (source(), target());
     let images = pack(source.path()).unwrap();
-    unpack(&home(&target), &images).unwrap();
-    assert_eq!(pack(&home(&target)).unwrap(), images);
-    let (_, modules) = load_all(&home(&target)).unwrap();
+    unpack(&config_dir(&target), &images).unwrap();
+    assert_eq!(pack(&config_dir(&target)).unwrap(), images);
+    let (_, modules) = load_all(&config_dir(&target)).unwrap();
     assert_eq!(
         modules
             .iter()
@@ -86,35 +87,35 @@ fn it_arrives_as_a_whole_and_what_never_travels_stays() {
             .collect::<Vec<_>>(),
         [("db", true)]
     );
-    let key = home(&target).join("cluster.key").metadata().unwrap();
+    let key = config_dir(&target).join("cluster.key").metadata().unwrap();
     assert_eq!(key.mode() & 0o777, 0o600);
     assert_eq!(
-        fs::read_to_string(home(&target).join("fence/ipmi")).unwrap(),
+        fs::read_to_string(config_dir(&target).join("fence/ipmi")).unwrap(),
         "x"
     );
     assert!(
-        home(&target).join("modules/db/tls.key").exists(),
-        "a module's key stays with the module"
+        config_dir(&target).join("modules/db/tls.key").exists(),
+        "a module's key must stay with the module"
     );
-    assert!(!home(&target).join("modules/old").exists());
+    assert!(!config_dir(&target).join("modules/old").exists());
     let previous = target.path().join("etc.previous");
     assert!(previous.join("modules/old/module.toml").exists());
     assert!(!target.path().join(".etc.next").exists());
-    unpack(&home(&target), &images).unwrap();
+    unpack(&config_dir(&target), &images).unwrap();
     assert!(
         !previous.join("modules/old/module.toml").exists(),
-        "only the last one is kept"
+        "only the most recent previous configuration is retained"
     );
     assert!(previous.join("modules/db/module.toml").exists());
 }
 
 #[test]
-fn through_a_symbolic_link() {
+fn unpack_follows_symlinked_config_directory() {
     let (source, target) = (source(), target());
     let link = target.path().join("link");
     std::os::unix::fs::symlink("etc", &link).unwrap();
     unpack(&link, &pack(source.path()).unwrap()).unwrap();
-    assert!(home(&target).join("modules/db/start").exists() && link.is_symlink());
+    assert!(config_dir(&target).join("modules/db/start").exists() && link.is_symlink());
 }
 
 fn image(path: &str) -> FileImage {
@@ -126,9 +127,9 @@ fn image(path: &str) -> FileImage {
 }
 
 #[test]
-fn paths_stay_inside() {
+fn unpack_rejects_invalid_paths() {
     let target = target();
-    let before = pack(&home(&target)).unwrap();
+    let before = pack(&config_dir(&target)).unwrap();
     for path in [
         "../x",
         "/etc/passwd",
@@ -150,73 +151,79 @@ fn paths_stay_inside() {
     ] {
         let mut images = pack(source().path()).unwrap();
         images.push(image(path));
-        let told = unpack(&home(&target), &images).unwrap_err().to_string();
-        assert!(told.starts_with(path), "{path}: {told}");
+        let message = unpack(&config_dir(&target), &images)
+            .unwrap_err()
+            .to_string();
+        assert!(message.starts_with(path), "{path}: {message}");
     }
     let mut twice = pack(source().path()).unwrap();
     twice.push(image("modules/db/start"));
     assert!(
-        unpack(&home(&target), &twice)
+        unpack(&config_dir(&target), &twice)
             .unwrap_err()
             .to_string()
             .contains("sent twice")
     );
     assert!(
-        unpack(&home(&target), &[image("modules/db/start")])
+        unpack(&config_dir(&target), &[image("modules/db/start")])
             .unwrap_err()
             .to_string()
-            .contains("cluster.toml: not among")
+            .contains("cluster.toml: missing from the received files")
     );
-    assert_eq!(pack(&home(&target)).unwrap(), before);
+    assert_eq!(pack(&config_dir(&target)).unwrap(), before);
     assert!(!target.path().join("etc.previous").exists());
 }
 
 #[test]
-fn what_does_not_load_is_not_taken() {
+fn unpack_rejects_invalid_configuration() {
     let target = target();
-    let before = pack(&home(&target)).unwrap();
+    let before = pack(&config_dir(&target)).unwrap();
     let source = source();
-    source.module(
+    source.write_module(
         "db",
         &MODULE.replace("nodes = [", "node = [\"node1\"]\nnodes = ["),
     );
-    let error = unpack(&home(&target), &pack(source.path()).unwrap()).unwrap_err();
-    let told = error.to_string().replace(
-        &home(&target).canonicalize().unwrap().display().to_string(),
+    let error = unpack(&config_dir(&target), &pack(source.path()).unwrap()).unwrap_err();
+    let message = error.to_string().replace(
+        &config_dir(&target)
+            .canonicalize()
+            .unwrap()
+            .display()
+            .to_string(),
         "DIR",
     );
     assert_eq!(
-        told,
-        "what was sent is no sound configuration: DIR/modules/db/module.toml:3: node: found an unknown key, expected `nodes`?"
+        message,
+        "the received configuration is invalid: DIR/modules/db/module.toml:3: node: found an unknown key, expected `nodes`?"
     );
-    assert_eq!(pack(&home(&target)).unwrap(), before);
+    assert_eq!(pack(&config_dir(&target)).unwrap(), before);
     assert!(!target.path().join(".etc.next").exists());
 }
 
 #[test]
-fn bounds() {
-    let folder = source();
-    folder.write(
+fn size_limits_are_enforced() {
+    let dir = source();
+    dir.write(
         "modules/db/large",
-        &"x".repeat(limits::PUSH_FILE as usize + 1),
+        &"x".repeat(limits::MAX_PUSH_FILE_BYTES as usize + 1),
     );
     assert!(
-        pack(folder.path())
+        pack(dir.path())
             .unwrap_err()
             .to_string()
             .contains("modules/db/large: larger than 1 MiB")
     );
     let mut images = vec![image("cluster.toml")];
-    images[0].bytes = vec![0; limits::PUSH_FILE as usize + 1];
-    assert!(unpack(folder.path(), &images).is_err());
+    images[0].bytes = vec![0; limits::MAX_PUSH_FILE_BYTES as usize + 1];
+    assert!(unpack(dir.path(), &images).is_err());
     let full = |n: usize| FileImage {
         path: format!("modules/a/{n}"),
         mode: 0,
-        bytes: vec![0; limits::PUSH_FILE as usize],
+        bytes: vec![0; limits::MAX_PUSH_FILE_BYTES as usize],
     };
     let images: Vec<FileImage> = (0..17).map(full).collect();
     assert!(
-        unpack(folder.path(), &images)
+        unpack(dir.path(), &images)
             .unwrap_err()
             .to_string()
             .contains("16 MiB")
@@ -224,27 +231,27 @@ fn bounds() {
 }
 
 #[test]
-fn differences_in_unified_form() {
+fn diff_uses_unified_format() {
     let text = |path: &str, mode, text: &str| FileImage {
         path: path.into(),
         mode,
         bytes: text.into(),
     };
-    let here = [
+    let local = [
         text("a", 0o644, "1\n2\n3\n"),
         text("b", 0o755, "x\n"),
         text("gone", 0o644, "g\n"),
         text("same", 0o644, "s\n"),
     ];
-    let there = [
+    let remote = [
         text("a", 0o644, "1\ntwo\n3\n"),
         text("b", 0o644, "x\n"),
         text("new", 0o644, ""),
         text("same", 0o644, "s\n"),
     ];
-    assert_eq!(diff(&here, &here), "");
+    assert_eq!(diff(&local, &local), "");
     assert_eq!(
-        diff(&here, &there),
+        diff(&local, &remote),
         "--- here/a\n+++ there/a\n@@ -1,3 +1,3 @@\n 1\n-2\n+two\n 3\n\
          b: executable here, not executable there\n\
          --- here/gone\n+++ /dev/null\n@@ -1 +0,0 @@\n-g\n\
@@ -259,30 +266,36 @@ fn differences_in_unified_form() {
         diff(&binary, &[text("a", 0, "x")]),
         "a: binary files differ\n"
     );
-    let many = "x\n".repeat(limits::DIFF_LINES + 1);
+    let many = "x\n".repeat(limits::MAX_DIFF_LINES + 1);
     assert_eq!(
         diff(&[text("a", 0, &many)], &[text("a", 0, "x")]),
         "a: large files differ\n"
     );
 }
 
-/// Pushed from a node that had not heard of the witness, it went on all of them; pushed from one that had, the others' daemons could not start.
+/// Regression test: a push from a node without `[quorum]` removed the witness from all nodes, and a
+/// push from a node with it left the other daemons unable to start.
 #[test]
-fn who_decides_is_not_changed_by_the_way() {
-    let without = CLUSTER[..CLUSTER.find("[quorum]").unwrap()].to_owned();
-    let refused = |ours: &str, theirs: &str| {
-        let (source, target) = (Folder::new(), Folder::new());
-        source.write("cluster.toml", theirs);
-        target.write("etc/cluster.toml", ours);
-        unpack(&home(&target), &pack(source.path()).unwrap())
+fn push_cannot_add_or_remove_quorum() {
+    let without_quorum = CLUSTER[..CLUSTER.find("[quorum]").unwrap()].to_owned();
+    let push_error = |local: &str, pushed: &str| {
+        let (source, target) = (TempConfigDir::new(), TempConfigDir::new());
+        source.write("cluster.toml", pushed);
+        target.write("etc/cluster.toml", local);
+        unpack(&config_dir(&target), &pack(source.path()).unwrap())
             .err()
-            .map(|why| why.to_string())
+            .map(|err| err.to_string())
             .unwrap_or_default()
     };
-    assert!(refused(CLUSTER, &without).contains("it has no [quorum], and this node's names one"));
-    assert!(refused(&without, CLUSTER).contains("a witness whose key this node lacks"));
+    assert!(
+        push_error(CLUSTER, &without_quorum).contains("it has no [quorum], but this node has one")
+    );
+    assert!(push_error(&without_quorum, CLUSTER).contains("a witness whose key this node lacks"));
     assert_eq!(
-        (refused(CLUSTER, CLUSTER), refused(&without, &without)),
+        (
+            push_error(CLUSTER, CLUSTER),
+            push_error(&without_quorum, &without_quorum)
+        ),
         (String::new(), String::new())
     );
 }

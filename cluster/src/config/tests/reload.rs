@@ -1,40 +1,41 @@
-//! Every change is named, with when it takes effect.
+//! Tests that a reload reports every change together with the time at which it takes effect.
 
 use super::*;
-use crate::config::tests::{CLUSTER, Folder, MODULE};
+use crate::config::tests::{CLUSTER, MODULE, TempConfigDir};
 use crate::config::{load_cluster, load_module};
 
 fn module(text: &str) -> Module {
-    let folder = Folder::new();
-    folder.module("m", text);
-    let mut module = load_module(folder.path(), "m", &folder.cluster())
+    let dir = TempConfigDir::new();
+    dir.write_module("m", text);
+    let mut module = load_module(dir.path(), "m", &dir.cluster())
         .unwrap_or_else(|problems| panic!("{problems:?}"));
-    // The same place for all: where a folder lies is no change.
-    let home = module.folder.clone();
+    // Make the script paths relative, so that different temporary directories do not count as a
+    // change.
+    let module_dir = module.dir.clone();
     if let Some(application) = &mut module.application
         && let crate::config::Launch::Scripts { start, stop } = &mut application.launch
     {
         (*start, *stop) = (
-            start.strip_prefix(&home).unwrap().into(),
-            stop.strip_prefix(&home).unwrap().into(),
+            start.strip_prefix(&module_dir).unwrap().into(),
+            stop.strip_prefix(&module_dir).unwrap().into(),
         );
     }
     module
 }
 
-fn told(changes: &[KeyChange]) -> String {
+fn format_changes(changes: &[KeyChange]) -> String {
     changes.iter().map(|change| format!("{change}\n")).collect()
 }
 
 #[test]
-fn nothing_changed() {
+fn identical_configuration_has_no_changes() {
     assert_eq!(changes(&module(MODULE), &module(MODULE)), []);
-    let folder = Folder::new();
-    assert_eq!(cluster_changes(&folder.cluster(), &folder.cluster()), []);
+    let dir = TempConfigDir::new();
+    assert_eq!(cluster_changes(&dir.cluster(), &dir.cluster()), []);
 }
 
 #[test]
-fn of_a_module() {
+fn module_changes_are_listed() {
     let new = MODULE
         .replace(
             "ack = \"memory\"",
@@ -45,11 +46,11 @@ fn of_a_module() {
         .replace("stop_timeout = \"60s\"", "stop_timeout = \"90s\"")
         .replace("interval = \"5s\"", "interval = \"9s\"")
         + "[[check]]\nkind = \"ping\"\naddress = \"10.0.0.9\"\n[variables]\nX = \"1\"\n";
-    insta::assert_snapshot!(told(&changes(&module(MODULE), &module(&new))));
+    insta::assert_snapshot!(format_changes(&changes(&module(MODULE), &module(&new))));
 }
 
 #[test]
-fn of_its_directories() {
+fn directory_changes_require_restart() {
     const RESTART: &str =
         "takes effect when the module is stopped on all its nodes and started again\n";
     let with =
@@ -59,16 +60,16 @@ fn of_its_directories() {
         "[[replicate]]\nname = \"logs\"\ndirectory = \"/logs\"\n",
     );
     assert_eq!(
-        told(&changes(&with(""), &with(wal))),
+        format_changes(&changes(&with(""), &with(wal))),
         format!("replicate.wal: added, {RESTART}")
     );
     assert_eq!(
-        told(&changes(&with(wal), &with(""))),
+        format_changes(&changes(&with(wal), &with(""))),
         format!("replicate.wal: removed, {RESTART}")
     );
     let order = format!("replicate (order): changed, {RESTART}");
     assert_eq!(
-        told(&changes(
+        format_changes(&changes(
             &with(&format!("{wal}{logs}")),
             &with(&format!("{logs}{wal}"))
         )),
@@ -76,38 +77,38 @@ fn of_its_directories() {
     );
     let moved = wal.replace("\"/wal\"", "\"/other\"");
     assert_eq!(
-        told(&changes(&with(wal), &with(&moved))),
+        format_changes(&changes(&with(wal), &with(&moved))),
         format!("replicate.wal: changed, {RESTART}")
     );
 }
 
 #[test]
-fn of_what_runs() {
+fn launch_changes_require_restart() {
     let (top, _) = MODULE.split_once("[application]").unwrap();
     let run = format!("{top}[application]\nrun = [\"/bin/x\"]\n");
     assert_eq!(
-        told(&changes(&module(&run), &module(top))),
+        format_changes(&changes(&module(&run), &module(top))),
         "application: removed, takes effect when the module is stopped on all its nodes and started again\n"
     );
     let other = run.replace("/bin/x", "/bin/y");
     assert_eq!(
-        told(&changes(&module(&run), &module(&other))),
+        format_changes(&changes(&module(&run), &module(&other))),
         "application: changed, takes effect when the module is stopped on all its nodes and started again\n"
     );
 }
 
 #[test]
-fn of_a_cluster() {
-    let folder = Folder::new();
-    let old = folder.cluster();
+fn cluster_changes_are_listed() {
+    let dir = TempConfigDir::new();
+    let old = dir.cluster();
     let (top, _) = CLUSTER.split_once("[quorum]").unwrap();
     let new = top
         .replace("10.1.0.2", "10.1.0.3")
         .replace("\"lan\"", "\"wan\"")
         + "[notify]\nwebhook = \"http://10.0.0.9/\"\n";
-    folder.write("cluster.toml", &new);
-    insta::assert_snapshot!(told(&cluster_changes(
+    dir.write("cluster.toml", &new);
+    insta::assert_snapshot!(format_changes(&cluster_changes(
         &old,
-        &load_cluster(folder.path()).unwrap()
+        &load_cluster(dir.path()).unwrap()
     )));
 }

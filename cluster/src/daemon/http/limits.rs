@@ -1,53 +1,56 @@
-//! Bounds of what is answered over HTTP.
+//! The limits of the HTTP servers.
 
 use std::time::Duration;
 
-/// Connections at once to the public port, on all addresses together.
-pub const PUBLIC: usize = 512;
-/// Of those, by one client: one that does not end its requests leaves places to the others.
-pub const PUBLIC_EACH: usize = 128;
-/// Connections at once to the protected port.
-pub const PROTECTED: usize = 64;
-/// Of those, by one client.
-pub const PROTECTED_EACH: usize = 16;
-/// For a request's head, from the first byte that could come.
-pub const HEAD_TIME: Duration = Duration::from_secs(5);
-/// Bytes of a request's head.
+/// The maximum number of connections to the public port, across all addresses.
+pub const PUBLIC_CONNECTIONS: usize = 512;
+/// The maximum per client, so that a client that never completes its requests leaves slots for
+/// others.
+pub const PUBLIC_PER_CLIENT: usize = 128;
+/// The maximum number of connections to the protected port.
+pub const PROTECTED_CONNECTIONS: usize = 64;
+/// The maximum per client on the protected port.
+pub const PROTECTED_PER_CLIENT: usize = 16;
+/// The timeout for receiving a request head, counted from when its first byte could arrive.
+pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum size of a request head in bytes.
 pub const HEAD_BYTES: usize = 16 << 10;
-/// For TLS' handshake.
-pub const HANDSHAKE: Duration = Duration::from_secs(5);
-/// For an answer that asks others: metrics and status.
-pub const ANSWER: Duration = Duration::from_secs(10);
-/// A connection carries one request and ends after this, wherever it is: longer than all of the above together.
-pub const LIFE: Duration = Duration::from_secs(30);
-/// Answers at once that ask others.
-pub const ASKING: usize = 2;
-/// Threads for those and the console's, beside one that a stuck question holds.
-pub const THREADS: usize = ASKING + CONSOLE_ASKING + 3;
-/// For an engine's figures: it answers from memory, or it is stuck.
-pub const ENGINE: Duration = Duration::from_secs(1);
-/// Between looks at certificate, key and token.
-pub const RENEW: Duration = Duration::from_secs(30);
-/// Bytes of a file with certificates, with a key, with a token.
-pub const FILE: u64 = 1 << 20;
-/// Characters of a token: fewer can be guessed.
-pub const TOKEN_LEAST: usize = 16;
-/// More do not fit into a request's head.
-pub const TOKEN_MOST: usize = 1024;
+/// The timeout of the TLS handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a response that queries other components, such as metrics and status.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum lifetime of a connection, which carries one request. It exceeds the sum of the
+/// timeouts above.
+pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
+/// The maximum number of concurrent responses that query other components.
+pub const CONCURRENT_QUERIES: usize = 2;
+/// The number of blocking threads for these and the console's requests, with a margin for a stuck
+/// query.
+pub const BLOCKING_THREADS: usize = CONCURRENT_QUERIES + CONSOLE_CONCURRENT_QUERIES + 3;
+/// The timeout for an engine's metrics. An engine responds from memory unless it is stuck.
+pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval at which the certificate, key and token are checked for changes.
+pub const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum size of a certificate, key or token file in bytes.
+pub const MAX_FILE_BYTES: u64 = 1 << 20;
+/// The minimum length of a token. A shorter one could be guessed.
+pub const MIN_TOKEN_CHARS: usize = 16;
+/// The maximum length of a token, which must fit into a request head.
+pub const MAX_TOKEN_CHARS: usize = 1024;
 
-/// Connections at once to the console: a page has one or two.
-pub const CONSOLE: usize = 128;
-/// Of those, by one client.
-pub const CONSOLE_EACH: usize = 32;
-/// Requests of the console at once that ask others.
-pub const CONSOLE_ASKING: usize = 4;
-/// A page waits so long for news; shorter than a connection may live.
-pub const POLL: Duration = Duration::from_secs(5);
-/// Bytes of a request.
-pub const BODY: usize = 64 << 10;
-/// Events in one answer.
-pub const EVENTS: u64 = 500;
-/// A certificate is made anew after so long, long before it ends.
-pub const CERTIFICATE: Duration = Duration::from_secs(30 * 86_400);
-/// A server without a daemon can be set up for so long.
-pub const SET_UP: Duration = Duration::from_secs(3600);
+/// The maximum number of connections to the console. A page uses one or two.
+pub const CONSOLE_CONNECTIONS: usize = 128;
+/// The maximum per client on the console port.
+pub const CONSOLE_PER_CLIENT: usize = 32;
+/// The maximum number of concurrent console requests that query other components.
+pub const CONSOLE_CONCURRENT_QUERIES: usize = 4;
+/// The timeout of a page's long poll. It is shorter than the lifetime of a connection.
+pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum size of a request body in bytes.
+pub const MAX_BODY_BYTES: usize = 64 << 10;
+/// The maximum number of events in one response.
+pub const MAX_EVENTS: u64 = 500;
+/// The age at which a certificate is renewed, long before it expires.
+pub const CERTIFICATE_RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
+/// The time allowed for setting up a server through the console.
+pub const SETUP_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -1,7 +1,7 @@
-//! Figures to the text that Prometheus reads. `docs/http.md` names every one of them.
+//! Encodes metrics in the text format that Prometheus reads. `docs/http.md` lists every metric.
 
 use crate::api::status::FarmOnNode;
-use crate::daemon::mailbox::Snapshot;
+use crate::daemon::mailbox::ModuleSnapshot;
 use crate::failover::Readiness;
 use crate::heartbeat::{LinkState, Presence};
 use fsrepl::node::api::{Resync, Status};
@@ -12,7 +12,7 @@ use prometheus_client::registry::Registry;
 use std::fmt;
 use std::time::Duration;
 
-/// OpenMetrics, as the encoder writes it.
+/// The OpenMetrics content type that the encoder produces.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 const STATES: [&str; 6] = ["STOP", "WAIT", "ALONE", "PRIM", "SECOND", "UP"];
@@ -27,42 +27,42 @@ const LINKS: [(&str, LinkState); 4] = [
     ("down", LinkState::Down),
 ];
 
-/// The text of one scrape.
+/// Encodes one scrape.
 ///
 /// # Errors
-/// Never: a string takes everything.
-pub fn text(figures: Figures) -> Result<String, fmt::Error> {
+/// Never fails in practice, because writing to a string cannot fail.
+pub fn render(metrics: Metrics) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("understudy");
-    registry.register_collector(Box::new(Page(figures)));
+    registry.register_collector(Box::new(MetricsCollector(metrics)));
     let mut page = String::new();
     text::encode(&mut page, &registry)?;
     Ok(page)
 }
 
 #[derive(Debug)]
-struct Page(Figures);
+struct MetricsCollector(Metrics);
 
-impl Collector for Page {
+impl Collector for MetricsCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut out = Out(encoder);
-        node(&mut out, &self.0)?;
+        let mut out = MetricWriter(encoder);
+        write_node(&mut out, &self.0)?;
         let modules = &self.0.modules;
-        states(&mut out, modules)?;
-        serving(&mut out, modules)?;
-        resync(&mut out, modules)?;
-        engines(&mut out, modules)?;
-        kept(&mut out, modules)?;
-        farms(&mut out, modules)?;
-        peers(&mut out, &self.0)
+        write_states(&mut out, modules)?;
+        write_service(&mut out, modules)?;
+        write_resync(&mut out, modules)?;
+        write_engines(&mut out, modules)?;
+        write_conflict_copies(&mut out, modules)?;
+        write_farms(&mut out, modules)?;
+        write_peers(&mut out, &self.0)
     }
 }
 
 type Labels = Vec<(&'static str, String)>;
 
-/// Names and samples, in order.
-struct Out<'a>(DescriptorEncoder<'a>);
+/// Writes metric families in order, omitting those without samples.
+struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
-impl Out<'_> {
+impl MetricWriter<'_> {
     fn gauge(
         &mut self,
         name: &str,
@@ -77,12 +77,14 @@ impl Out<'_> {
             .0
             .encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, value) in samples {
-            family.encode_family(&clean(labels))?.encode_gauge(&value)?;
+            family
+                .encode_family(&sanitize_labels(labels))?
+                .encode_gauge(&value)?;
         }
         Ok(())
     }
 
-    /// The encoder adds `_total`.
+    /// Writes a counter. The encoder appends `_total` to the name.
     fn counter(
         &mut self,
         name: &str,
@@ -98,15 +100,16 @@ impl Out<'_> {
             .encode_descriptor(name, help, None, MetricType::Counter)?;
         for (labels, value) in samples {
             family
-                .encode_family(&clean(labels))?
+                .encode_family(&sanitize_labels(labels))?
                 .encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
         }
         Ok(())
     }
 }
 
-/// The encoder writes values as they are; one that ends its own quotes would spoil the whole page.
-fn clean(labels: Labels) -> Labels {
+/// Sanitises label values. The encoder does not escape them, so a quote would corrupt the whole
+/// response.
+fn sanitize_labels(labels: Labels) -> Labels {
     let clean = |value: String| value.replace(['"', '\\', '\n'], "_");
     labels
         .into_iter()
@@ -114,11 +117,11 @@ fn clean(labels: Labels) -> Labels {
         .collect()
 }
 
-fn of(module: &ModuleFigures) -> Labels {
+fn module_labels(module: &ModuleMetrics) -> Labels {
     vec![("module", module.name.clone())]
 }
 
-fn with(mut labels: Labels, name: &'static str, value: &str) -> Labels {
+fn with_label(mut labels: Labels, name: &'static str, value: &str) -> Labels {
     labels.push((name, value.to_owned()));
     labels
 }
@@ -127,33 +130,42 @@ fn flag(on: bool) -> f64 {
     f64::from(u8::from(on))
 }
 
-/// One sample for each word, 1 for the one that holds.
-fn one_of(
+/// Returns one sample for each of `variants`: 1 for `current` and 0 for the others.
+fn state_set(
     labels: &Labels,
     name: &'static str,
-    words: &[&'static str],
-    now: &str,
+    variants: &[&'static str],
+    current: &str,
 ) -> Vec<(Labels, f64)> {
-    words
+    variants
         .iter()
-        .map(|word| (with(labels.clone(), name, word), flag(*word == now)))
+        .map(|variant| {
+            (
+                with_label(labels.clone(), name, variant),
+                flag(*variant == current),
+            )
+        })
         .collect()
 }
 
-fn node(out: &mut Out<'_>, figures: &Figures) -> fmt::Result {
+fn write_node(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
     out.gauge(
         "build_info",
-        "Always 1: the program",
-        [(vec![("version", figures.version.clone())], 1.0)],
+        "Program version; always 1",
+        [(vec![("version", metrics.version.clone())], 1.0)],
     )?;
     let node = vec![
-        ("cluster", figures.cluster.clone()),
-        ("node", figures.node.clone()),
-        ("quorum", figures.quorum.clone()),
+        ("cluster", metrics.cluster.clone()),
+        ("node", metrics.node.clone()),
+        ("quorum", metrics.quorum.clone()),
     ];
-    out.gauge("node_info", "Always 1: this node", [(node, 1.0)])?;
+    out.gauge(
+        "node_info",
+        "Identity of this node; always 1",
+        [(node, 1.0)],
+    )?;
     let port = |port: &'static str| vec![("port", port.to_owned())];
-    let connections = &figures.connections;
+    let connections = &metrics.connections;
     out.gauge(
         "http_connections",
         "Open connections",
@@ -162,114 +174,134 @@ fn node(out: &mut Out<'_>, figures: &Figures) -> fmt::Result {
     let refused = connections.iter().map(|at| (port(at.port), at.refused));
     out.counter(
         "http_connections_refused",
-        "Connections that found no place",
+        "Connections refused because no slot was free",
         refused,
     )
 }
 
-fn states(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
-    let state = |module: &ModuleFigures| one_of(&of(module), "state", &STATES, &module.shown.state);
+fn write_states(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let state = |module: &ModuleMetrics| {
+        state_set(
+            &module_labels(module),
+            "state",
+            &STATES,
+            &module.snapshot.state,
+        )
+    };
     out.gauge(
         "module_state",
-        "1 for the state of the module on this node",
+        "1 for the current state of the module on this node",
         modules.iter().flat_map(state),
     )?;
-    let info = |module: &ModuleFigures| {
-        let labels = with(of(module), "kind", &module.shown.kind);
-        (with(labels, "reason_code", &module.shown.reason_code), 1.0)
+    let info = |module: &ModuleMetrics| {
+        let labels = with_label(module_labels(module), "kind", &module.snapshot.kind);
+        (
+            with_label(labels, "reason_code", &module.snapshot.reason_code),
+            1.0,
+        )
     };
     out.gauge(
         "module_info",
-        "Always 1: kind of the module, and the reason for its state",
+        "Kind of the module and reason code of its state; always 1",
         modules.iter().map(info),
     )?;
-    let readiness = |module: &ModuleFigures| {
-        one_of(
-            &of(module),
+    let readiness = |module: &ModuleMetrics| {
+        state_set(
+            &module_labels(module),
             "readiness",
             &READINESS,
-            module.shown.readiness.word(),
+            module.snapshot.readiness.as_str(),
         )
     };
     out.gauge(
         "module_readiness",
-        "1 for how the module stands on this node",
+        "1 for the current readiness of the module on this node",
         modules.iter().flat_map(readiness),
     )?;
-    let role = |module: &ModuleFigures| one_of(&of(module), "role", &ROLES, role(module));
+    let role =
+        |module: &ModuleMetrics| state_set(&module_labels(module), "role", &ROLES, role_of(module));
     out.gauge(
         "module_role",
-        "1 for the role of this node",
+        "1 for the current role of this node",
         replicated(modules).flat_map(role),
     )?;
-    let data = |module: &ModuleFigures| {
-        one_of(
-            &of(module),
+    let data = |module: &ModuleMetrics| {
+        state_set(
+            &module_labels(module),
             "data",
             &DATA,
-            module.shown.data.as_deref().unwrap_or_default(),
+            module.snapshot.data.as_deref().unwrap_or_default(),
         )
     };
     out.gauge(
         "module_data",
-        "1 for what is known of this node's data; all 0: nothing yet",
+        "1 for the current state of this node's data; all 0 if it has none yet",
         replicated(modules).flat_map(data),
     )?;
-    let in_sync = replicated(modules).map(|module| (of(module), flag(in_sync(module))));
+    let in_sync =
+        replicated(modules).map(|module| (module_labels(module), flag(is_in_sync(module))));
     out.gauge(
         "module_in_sync",
-        "1 while this node's replica and the other one have everything",
+        "1 while both replicas are in sync",
         in_sync,
     )?;
-    let can = |module: &ModuleFigures| (of(module), flag(module.shown.can_fail_over.now));
+    let can = |module: &ModuleMetrics| {
+        (
+            module_labels(module),
+            flag(module.snapshot.can_fail_over.now),
+        )
+    };
     out.gauge(
         "module_can_fail_over",
-        "1 while the other node could take over at once",
+        "1 while the other node could take over immediately",
         replicated(modules).map(can),
     )?;
-    let age = modules
-        .iter()
-        .filter_map(|module| module.age.map(|age| (of(module), age.as_secs_f64())));
+    let age = modules.iter().filter_map(|module| {
+        module
+            .age
+            .map(|age| (module_labels(module), age.as_secs_f64()))
+    });
     out.gauge(
         "module_state_age_seconds",
-        "Time since the state or the reason for it changed",
+        "Time since the state or its reason last changed",
         age,
     )
 }
 
-fn replicated(modules: &[ModuleFigures]) -> impl Iterator<Item = &ModuleFigures> {
+fn replicated(modules: &[ModuleMetrics]) -> impl Iterator<Item = &ModuleMetrics> {
     modules.iter().filter(|module| module.replicates)
 }
 
-fn role(module: &ModuleFigures) -> &'static str {
-    match module.shown.state.as_str() {
+fn role_of(module: &ModuleMetrics) -> &'static str {
+    match module.snapshot.state.as_str() {
         "PRIM" | "ALONE" => "primary",
         "SECOND" => "secondary",
         _ => "none",
     }
 }
 
-/// A secondary that is still being brought up to date is in transition.
-fn in_sync(module: &ModuleFigures) -> bool {
-    match module.shown.state.as_str() {
+/// A secondary that is still resynchronising is not `Ready`.
+fn is_in_sync(module: &ModuleMetrics) -> bool {
+    match module.snapshot.state.as_str() {
         "PRIM" => true,
-        "SECOND" => module.shown.readiness == Readiness::Ready,
+        "SECOND" => module.snapshot.readiness == Readiness::Ready,
         _ => false,
     }
 }
 
-fn serving(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
-    let all = |figure: fn(&ModuleFigures) -> bool| {
+fn write_service(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let all = |extract: fn(&ModuleMetrics) -> bool| {
         modules
             .iter()
-            .map(move |module| (of(module), flag(figure(module))))
+            .map(move |module| (module_labels(module), flag(extract(module))))
     };
     out.gauge(
         "module_serves",
-        "1 where the health answer is OK",
-        all(|module| module.shown.serves),
+        "1 while the health URL returns 200 OK",
+        all(|module| module.snapshot.serves),
     )?;
-    let failover = replicated(modules).map(|module| (of(module), flag(module.shown.failover_on)));
+    let failover = replicated(modules)
+        .map(|module| (module_labels(module), flag(module.snapshot.failover_on)));
     out.gauge(
         "module_failover_enabled",
         "1 while automatic failover is on",
@@ -277,19 +309,21 @@ fn serving(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
     )?;
     out.gauge(
         "module_checks_enabled",
-        "1 while checks run",
-        all(|module| module.shown.checks_on),
+        "1 while checks are enabled",
+        all(|module| module.snapshot.checks_on),
     )?;
-    let restarts = modules.iter().map(|module| (of(module), module.restarts));
+    let restarts = modules
+        .iter()
+        .map(|module| (module_labels(module), module.restarts));
     out.counter(
         "application_restarts",
-        "Times that the application was started again since the daemon runs",
+        "Application restarts since the daemon started",
         restarts,
     )?;
     let checks = modules.iter().flat_map(|module| {
-        module.shown.checks.iter().flat_map(|check| {
-            let labels = with(of(module), "check", &check.name);
-            one_of(
+        module.snapshot.checks.iter().flat_map(|check| {
+            let labels = with_label(module_labels(module), "check", &check.name);
+            state_set(
                 &labels,
                 "result",
                 &RESULTS,
@@ -299,11 +333,11 @@ fn serving(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
             )
         })
     });
-    out.gauge("check_result", "1 for what the check last found", checks)?;
+    out.gauge("check_result", "1 for the last result of the check", checks)?;
     let addresses = modules.iter().flat_map(|module| {
-        let one = |address: &AddressFigures| {
+        let one = |address: &AddressMetrics| {
             (
-                with(of(module), "address", &address.address),
+                with_label(module_labels(module), "address", &address.address),
                 flag(address.held),
             )
         };
@@ -316,55 +350,65 @@ fn serving(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
     )
 }
 
-fn resync(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
-    let active =
-        replicated(modules).map(|module| (of(module), flag(module.shown.resync.is_some())));
+fn write_resync(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let active = replicated(modules).map(|module| {
+        (
+            module_labels(module),
+            flag(module.snapshot.resync.is_some()),
+        )
+    });
     out.gauge(
         "resync_active",
-        "1 while this node brings the other one up to date",
+        "1 while this node is resynchronising the other one",
         active,
     )?;
-    type Figure = fn(&Resync) -> Option<f64>;
-    let gauges: [(_, _, Figure); 6] = [
-        (
-            "resync_bytes",
-            "Bytes that the resync has to bring",
-            |resync| Some(resync.bytes_total as f64),
-        ),
-        ("resync_done_bytes", "Bytes that it has brought", |resync| {
-            Some(resync.bytes_done as f64)
+    type Extractor = fn(&Resync) -> Option<f64>;
+    let gauges: [(_, _, Extractor); 6] = [
+        ("resync_bytes", "Total bytes to resynchronise", |resync| {
+            Some(resync.bytes_total as f64)
         }),
         (
-            "resync_files",
-            "Files that the resync has to bring",
-            |resync| Some(resync.files_total as f64),
+            "resync_done_bytes",
+            "Bytes resynchronised so far",
+            |resync| Some(resync.bytes_done as f64),
         ),
-        ("resync_done_files", "Files that it has brought", |resync| {
-            Some(resync.files_done as f64)
+        ("resync_files", "Total files to resynchronise", |resync| {
+            Some(resync.files_total as f64)
         }),
-        ("resync_rate_bytes_per_second", "Its speed", |resync| {
-            Some(resync.rate_bytes_per_second as f64)
-        }),
+        (
+            "resync_done_files",
+            "Files resynchronised so far",
+            |resync| Some(resync.files_done as f64),
+        ),
+        (
+            "resync_rate_bytes_per_second",
+            "Rate of the resync",
+            |resync| Some(resync.rate_bytes_per_second as f64),
+        ),
         (
             "resync_eta_seconds",
-            "Time that it will take at this speed",
+            "Estimated time until the resync completes",
             |resync| resync.eta_seconds,
         ),
     ];
-    for (name, help, figure) in gauges {
-        let running = modules
-            .iter()
-            .filter_map(|module| Some((of(module), figure(module.shown.resync.as_ref()?)?)));
+    for (name, help, extract) in gauges {
+        let running = modules.iter().filter_map(|module| {
+            Some((
+                module_labels(module),
+                extract(module.snapshot.resync.as_ref()?)?,
+            ))
+        });
         out.gauge(name, help, running)?;
     }
     Ok(())
 }
 
-fn engines(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
-    let up = replicated(modules).map(|module| (of(module), flag(module.engine.is_some())));
+fn write_engines(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let up =
+        replicated(modules).map(|module| (module_labels(module), flag(module.engine.is_some())));
     out.gauge(
         "engine_up",
-        "1 while the module's engine answers on this node",
+        "1 while the module's engine on this node responds",
         up,
     )?;
     let counters = [
@@ -381,31 +425,34 @@ fn engines(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
         (
             "engine_operations_applied",
             "applied",
-            "Operations of the other node that this engine has applied",
+            "Operations from the other node applied by this engine",
         ),
         (
             "engine_dirty_log_flushes",
             "dirty_log_flushes",
-            "Synchronous writes of the dirty log",
+            "Synchronous writes of the activity log",
         ),
         (
             "engine_dirty_log_hot_hits",
             "dirty_log_hot_hits",
-            "Operations that needed none, because their place was marked",
+            "Activity log lookups that needed no write because the region was already active",
         ),
     ];
     for (name, key, help) in counters {
         let samples = modules
             .iter()
-            .filter_map(|module| Some((of(module), counted(module, key)?)));
+            .filter_map(|module| Some((module_labels(module), engine_counter(module, key)?)));
         out.counter(name, help, samples)?;
     }
     let unacknowledged = modules.iter().filter_map(|module| {
         let (sent, acknowledged) = (
-            counted(module, "sequence")?,
-            counted(module, "acknowledged")?,
+            engine_counter(module, "sequence")?,
+            engine_counter(module, "acknowledged")?,
         );
-        Some((of(module), sent.saturating_sub(acknowledged) as f64))
+        Some((
+            module_labels(module),
+            sent.saturating_sub(acknowledged) as f64,
+        ))
     });
     out.gauge(
         "engine_operations_unacknowledged",
@@ -413,38 +460,38 @@ fn engines(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
         unacknowledged,
     )?;
     let numbers = |key: &'static str| {
-        modules
-            .iter()
-            .filter_map(move |module| Some((of(module), counted(module, key)? as f64)))
+        modules.iter().filter_map(move |module| {
+            Some((module_labels(module), engine_counter(module, key)? as f64))
+        })
     };
     out.gauge(
         "engine_on_way_bytes",
-        "Bytes in operations on their way to the other node",
+        "Replication lag: bytes in operations that the other node has not acknowledged",
         numbers("on_way_bytes"),
     )?;
     let age = numbers("on_way_milliseconds").map(|(labels, age)| (labels, age / 1000.0));
     out.gauge(
         "engine_on_way_seconds",
-        "How long the first of them is on its way",
+        "Replication lag: age of the oldest operation that the other node has not acknowledged",
         age,
     )?;
     out.gauge(
         "engine_objects",
-        "Files and directories of the replica",
+        "Files and directories in the replica",
         numbers("objects"),
     )?;
     out.gauge(
         "engine_dirty_log_slots",
-        "Places of the dirty log that are in use",
+        "Activity log slots in use",
         numbers("dirty_log_slots"),
     )
 }
 
-fn counted(module: &ModuleFigures, key: &str) -> Option<u64> {
+fn engine_counter(module: &ModuleMetrics, key: &str) -> Option<u64> {
     module.engine.as_ref()?.counters.get(key).copied()
 }
 
-fn kept(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
+fn write_conflict_copies(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
     let trees = || {
         modules
             .iter()
@@ -452,15 +499,19 @@ fn kept(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
     };
     out.gauge(
         "kept_trees",
-        "Trees kept from lost histories",
-        trees().map(|(module, trees)| (of(module), trees.len() as f64)),
+        "Number of conflict copies",
+        trees().map(|(module, trees)| (module_labels(module), trees.len() as f64)),
     )?;
-    let bytes = trees()
-        .map(|(module, trees)| (of(module), trees.iter().map(|tree| tree.bytes as f64).sum()));
-    out.gauge("kept_bytes", "Bytes in them", bytes)
+    let bytes = trees().map(|(module, trees)| {
+        (
+            module_labels(module),
+            trees.iter().map(|tree| tree.bytes as f64).sum(),
+        )
+    });
+    out.gauge("kept_bytes", "Total size of the conflict copies", bytes)
 }
 
-fn farms(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
+fn write_farms(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
     let farms = || {
         modules
             .iter()
@@ -468,43 +519,48 @@ fn farms(out: &mut Out<'_>, modules: &[ModuleFigures]) -> fmt::Result {
     };
     out.gauge(
         "farm_drained",
-        "1 while this server takes no new clients",
-        farms().map(|(module, farm)| (of(module), flag(farm.drained))),
+        "1 while this server accepts no new clients",
+        farms().map(|(module, farm)| (module_labels(module), flag(farm.drained))),
     )?;
     let in_trouble = |farm: &FarmOnNode| {
         farm.trouble.is_some() || farm.map.as_ref().is_some_and(|map| map.trouble.is_some())
     };
-    let trouble = farms().map(|(module, farm)| (of(module), flag(in_trouble(farm))));
+    let trouble = farms().map(|(module, farm)| (module_labels(module), flag(in_trouble(farm))));
     out.gauge(
         "farm_trouble",
-        "1 while something of the farm went wrong on this server and is tried again",
+        "1 while a farm operation on this server has failed and is being retried",
         trouble,
     )?;
     let shares = farms().flat_map(|(module, farm)| {
         let servers = farm.map.iter().flat_map(|map| &map.servers);
-        servers.map(|server| (with(of(module), "server", &server.name), server.share))
+        servers.map(|server| {
+            (
+                with_label(module_labels(module), "server", &server.name),
+                server.share,
+            )
+        })
     });
     out.gauge(
         "farm_share_ratio",
-        "Part of the clients that a server gets, as this node has it in force",
+        "Share of the clients assigned to a server, as applied on this node",
         shares,
     )
 }
 
-fn peers(out: &mut Out<'_>, figures: &Figures) -> fmt::Result {
-    let heard = figures.peers.iter().map(|peer| {
+fn write_peers(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
+    let reachable = metrics.peers.iter().map(|peer| {
         (
             vec![("peer", peer.name.clone())],
-            flag(peer.presence == Presence::Heard),
+            flag(peer.presence == Presence::Reachable),
         )
     });
     out.gauge(
         "peer_heard",
-        "1 while the other node is heard on some network",
-        heard,
+        "1 while the other node's heartbeats arrive on at least one network",
+        reachable,
     )?;
     let networks = || {
-        figures.peers.iter().flat_map(|peer| {
+        metrics.peers.iter().flat_map(|peer| {
             let labels = |network: u8| {
                 vec![
                     ("peer", peer.name.clone()),
@@ -517,87 +573,92 @@ fn peers(out: &mut Out<'_>, figures: &Figures) -> fmt::Result {
         })
     };
     let states = networks().flat_map(|(labels, state, _)| {
-        LINKS.map(|(word, which)| (with(labels.clone(), "state", word), flag(which == state)))
+        LINKS.map(|(variant, which)| {
+            (
+                with_label(labels.clone(), "state", variant),
+                flag(which == state),
+            )
+        })
     });
     out.gauge(
         "network_state",
-        "1 for the state of a network to the other node",
+        "1 for the current state of a network to the other node",
         states,
     )?;
     let silence = networks().map(|(labels, _, silence)| (labels, silence.as_secs_f64()));
     out.gauge(
         "heartbeat_silence_seconds",
-        "Time in which nothing was heard on the network",
+        "Time without a heartbeat on the network",
         silence,
     )
 }
 
-// What is told as metrics, gathered before anything is written.
+// The metric values, which are collected before any output is written.
 
-/// Everything.
+/// All values of one scrape.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
-    /// Of the program.
+pub struct Metrics {
+    /// The program's version.
     pub version: String,
     /// The cluster's name.
     pub cluster: String,
     /// This node's name.
     pub node: String,
-    /// Who decides between isolated nodes: `none`, `witness`, `tiebreaker`.
+    /// The kind of quorum, such as `none`, `witness` or `tiebreaker`.
     pub quorum: String,
-    /// Modules of this node.
-    pub modules: Vec<ModuleFigures>,
+    /// The modules of this node.
+    pub modules: Vec<ModuleMetrics>,
     /// The other nodes.
-    pub peers: Vec<PeerFigures>,
-    /// Of this server.
-    pub connections: Vec<Connections>,
+    pub peers: Vec<PeerMetrics>,
+    /// The connection counts of the HTTP ports.
+    pub connections: Vec<ConnectionStats>,
 }
 
-/// One module on this node.
+/// The metrics of one module on this node.
 #[derive(Clone, Debug)]
-pub struct ModuleFigures {
+pub struct ModuleMetrics {
     pub name: String,
-    pub shown: Snapshot,
-    /// Since its state or the reason for it changed.
+    pub snapshot: ModuleSnapshot,
+    /// The time since its state or the reason for it changed.
     pub age: Option<Duration>,
-    /// Of the application, since the daemon runs.
+    /// The number of application restarts since the daemon started.
     pub restarts: u64,
-    /// Its virtual addresses; none where they could not be asked for.
-    pub addresses: Vec<AddressFigures>,
-    /// It has an engine while it runs.
+    /// Its virtual addresses. Empty if they could not be queried.
+    pub addresses: Vec<AddressMetrics>,
+    /// True for a mirror, which has an engine while it is running.
     pub replicates: bool,
-    /// What its engine answered to `status`; none: nothing in time.
+    /// The engine's status, or `None` if it did not respond in time.
     pub engine: Option<Status>,
-    /// Of a farm: as in `status --json`.
+    /// The farm's status as in `status --json` (farms only).
     pub farm: Option<FarmOnNode>,
 }
 
-/// One virtual address.
+/// The metrics of one virtual address.
 #[derive(Clone, Debug)]
-pub struct AddressFigures {
-    /// Without prefix.
+pub struct AddressMetrics {
+    /// The address without its prefix length.
     pub address: String,
-    /// It is on an interface of this node now.
+    /// True if the address is currently on an interface of this node.
     pub held: bool,
 }
 
-/// Another node.
+/// The metrics of another node.
 #[derive(Clone, Debug)]
-pub struct PeerFigures {
+pub struct PeerMetrics {
     pub name: String,
-    /// Whether it is there.
+    /// The node's reachability.
     pub presence: Presence,
-    /// Each network to it: number, state, silence.
+    /// The number, state and silence of each network to the node.
     pub networks: Vec<(u8, LinkState, Duration)>,
 }
 
-/// Connections to one port.
+/// The connection counts of one port.
 #[derive(Clone, Copy, Debug)]
-pub struct Connections {
+pub struct ConnectionStats {
     /// `public` or `protected`.
     pub port: &'static str,
-    /// Open now.
+    /// The number of open connections.
     pub open: u64,
-    /// Turned away since the daemon runs.
+    /// The number of connections refused since the daemon started.
     pub refused: u64,
 }

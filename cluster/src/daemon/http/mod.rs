@@ -1,11 +1,11 @@
-//! What is answered over HTTP: the health of modules to everybody, everything else only to this machine, or with a token
-//! behind TLS.
+//! The daemon's HTTP servers. Module health is public. Everything else is served only to this host,
+//! or over TLS with a token.
 //!
 //! ```text
-//! mod.rs      ports to servers, the end of a connection, where the answers come from
-//! routes.rs   requests to answers         metrics.rs  figures, and their text
-//! tls.rs      certificate and token       limits.rs   every bound
-//! console/    the console: a port of its own, with a login
+//! mod.rs      listeners, connection deadlines, and the daemon as the data source
+//! routes.rs   routing and access control    metrics.rs  metrics and their encoding
+//! tls.rs      certificate and token         limits.rs   all limits
+//! console/    the web console, on a separate port with a login
 //! ```
 
 pub mod console;
@@ -16,10 +16,10 @@ mod routes;
 mod tests;
 mod tls;
 
-pub use routes::AnswerSource;
-pub use tls::Protected;
+pub use routes::ResponseSource;
+pub use tls::TlsEndpoint;
 
-use super::node::{Handle, Node};
+use super::node::{ModuleHandle, Node};
 use super::operator;
 use crate::api::Request;
 use crate::config::ModuleKind;
@@ -27,11 +27,11 @@ use crate::heartbeat::Presence;
 use axum_server::Server;
 use axum_server::accept::Accept;
 use axum_server::tls_rustls::RustlsAcceptor;
+use fsrepl::connection_limiter::{PortSlot, PortSlots};
 use fsrepl::node::api::Status;
 use fsrepl::panics::contain;
-use fsrepl::places::{PortSlot, PortSlots};
 use hyper_util::rt::TokioTimer;
-use metrics::{AddressFigures, Connections, Figures, ModuleFigures, PeerFigures};
+use metrics::{AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics};
 use routes::{Access, HttpShared, router};
 use serde_json::Value;
 use std::future::{Future, Ready, ready};
@@ -44,9 +44,9 @@ use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
-use vip::manager::Held;
+use vip::manager::AddressStatus;
 
-/// Serves until it is dropped.
+/// A running HTTP server. It stops when dropped.
 pub struct HttpServer {
     runtime: Option<tokio::runtime::Runtime>,
 }
@@ -59,39 +59,42 @@ impl Drop for HttpServer {
     }
 }
 
-/// The places of both ports.
+/// The connection slots of the public and the protected port.
 #[derive(Clone)]
-pub struct Doors {
+pub struct ConnectionSlots {
     public: Arc<PortSlots>,
     protected: Arc<PortSlots>,
 }
 
-impl Default for Doors {
-    fn default() -> Doors {
-        Doors {
-            public: PortSlots::new(limits::PUBLIC, limits::PUBLIC_EACH),
-            protected: PortSlots::new(limits::PROTECTED, limits::PROTECTED_EACH),
+impl Default for ConnectionSlots {
+    fn default() -> ConnectionSlots {
+        ConnectionSlots {
+            public: PortSlots::new(limits::PUBLIC_CONNECTIONS, limits::PUBLIC_PER_CLIENT),
+            protected: PortSlots::new(limits::PROTECTED_CONNECTIONS, limits::PROTECTED_PER_CLIENT),
         }
     }
 }
 
-impl Doors {
-    fn connections(&self) -> [Connections; 2] {
-        let of = |port, places: &PortSlots| Connections {
+impl ConnectionSlots {
+    fn connections(&self) -> [ConnectionStats; 2] {
+        let stats = |port, slots: &PortSlots| ConnectionStats {
             port,
-            open: places.open(),
-            refused: places.refused(),
+            open: slots.open(),
+            refused: slots.refused(),
         };
-        [of("public", &self.public), of("protected", &self.protected)]
+        [
+            stats("public", &self.public),
+            stats("protected", &self.protected),
+        ]
     }
 }
 
-/// Begins to serve on all addresses of the node and on the loopback.
+/// Starts serving on all of the node's addresses and on loopback.
 ///
 /// # Errors
-/// An address that cannot be listened on, by its name.
-pub fn start(node: &Arc<Node>, protected: Option<Protected>) -> io::Result<HttpServer> {
-    let own = node.cluster.nodes[usize::from(node.me.0)]
+/// Fails if an address cannot be bound. The error names the address.
+pub fn start(node: &Arc<Node>, protected: Option<TlsEndpoint>) -> io::Result<HttpServer> {
+    let node_addresses = node.cluster.nodes[usize::from(node.local_id.0)]
         .networks
         .iter()
         .map(|network| network.bind);
@@ -99,7 +102,7 @@ pub fn start(node: &Arc<Node>, protected: Option<Protected>) -> io::Result<HttpS
         IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(Ipv6Addr::LOCALHOST),
     ];
-    let mut addresses: Vec<IpAddr> = own.chain(loopback).collect();
+    let mut addresses: Vec<IpAddr> = node_addresses.chain(loopback).collect();
     addresses.sort_unstable();
     addresses.dedup();
     let public = listen(&addresses, node.cluster.ports.http)?;
@@ -108,15 +111,15 @@ pub fn start(node: &Arc<Node>, protected: Option<Protected>) -> io::Result<HttpS
             listen(&addresses, protected.port()).map(|listeners| (listeners, protected))
         })
         .transpose()?;
-    let doors = Doors::default();
+    let port_slots = ConnectionSlots::default();
     let source = NodeSource {
         node: node.clone(),
-        doors: doors.clone(),
+        port_slots: port_slots.clone(),
     };
-    let http = serve(public, protected, Arc::new(source), &doors)?;
-    // Without a console everything else goes on.
-    if let Err(why) = open_console(node, &addresses, http.runtime.as_ref()) {
-        tracing::error!(%why, port = node.cluster.ports.console, "the console is not served: change `console` in [ports] of cluster.toml");
+    let http = serve(public, protected, Arc::new(source), &port_slots)?;
+    // A failure of the console does not affect the other servers.
+    if let Err(err) = open_console(node, &addresses, http.runtime.as_ref()) {
+        tracing::error!(%err, port = node.cluster.ports.console, "failed to start the console: change `console` in [ports] of cluster.toml");
     }
     Ok(http)
 }
@@ -134,15 +137,15 @@ fn open_console(
     let _entered = runtime.enter();
     let routes = console::router(console.clone());
     for listener in listeners {
-        runtime.spawn(watched(
+        runtime.spawn(supervise(
             listener.local_addr()?,
             console.serve(listener, &console.tls, &routes)?,
         ));
     }
-    runtime.spawn(console.clone().at_virtual_addresses(routes));
-    runtime.spawn(console.clone().renew());
-    runtime.spawn(console.clone().tell_users());
-    runtime.spawn(console.feed());
+    runtime.spawn(console.clone().serve_virtual_addresses(routes));
+    runtime.spawn(console.clone().renew_certificate());
+    runtime.spawn(console.clone().push_users());
+    runtime.spawn(console.run_feed());
     Ok(())
 }
 
@@ -152,12 +155,12 @@ fn listen(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> {
         let address = SocketAddr::new(ip, port);
         match TcpListener::bind(address) {
             Ok(listener) => listeners.push(listener),
-            // A machine without IPv6 is no fault.
+            // A host without IPv6 is not an error.
             Err(_) if ip == IpAddr::V6(Ipv6Addr::LOCALHOST) => {}
-            Err(why) => {
+            Err(err) => {
                 return Err(io::Error::new(
-                    why.kind(),
-                    format!("cannot answer HTTP on {address}: {why}"),
+                    err.kind(),
+                    format!("cannot listen for HTTP on {address}: {err}"),
                 ));
             }
         }
@@ -165,17 +168,17 @@ fn listen(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> {
     Ok(listeners)
 }
 
-/// Serves what `source` says: on `public` in clear, on the listeners of `protected` behind TLS.
+/// Serves `source` in plain text on `public`, and over TLS on the listeners of `protected`.
 ///
 /// # Errors
-/// No threads, or a listener that cannot be used.
+/// Fails if the runtime cannot be started or a listener cannot be used.
 pub fn serve(
     public: Vec<TcpListener>,
-    protected: Option<(Vec<TcpListener>, Protected)>,
-    source: Arc<dyn AnswerSource>,
-    doors: &Doors,
+    protected: Option<(Vec<TcpListener>, TlsEndpoint)>,
+    source: Arc<dyn ResponseSource>,
+    port_slots: &ConnectionSlots,
 ) -> io::Result<HttpServer> {
-    let runtime = runtime()?;
+    let runtime = build_runtime()?;
     let entered = runtime.enter();
     let shared = HttpShared::new(source);
     let service =
@@ -184,34 +187,34 @@ pub fn serve(
         let address = listener.local_addr()?;
         let server = server(
             listener,
-            Gate {
-                places: doors.public.clone(),
-                by_answer: true,
+            LimitingAcceptor {
+                slots: port_slots.public.clone(),
+                trust_on_response: true,
             },
         )?;
-        runtime.spawn(watched(address, server.serve(service(Access::Loopback))));
+        runtime.spawn(supervise(address, server.serve(service(Access::Loopback))));
     }
     if let Some((listeners, protected)) = protected {
         for listener in listeners {
             let address = listener.local_addr()?;
-            let tls =
-                RustlsAcceptor::new(protected.config.clone()).handshake_timeout(limits::HANDSHAKE);
+            let tls = RustlsAcceptor::new(protected.config.clone())
+                .handshake_timeout(limits::HANDSHAKE_TIMEOUT);
             let server = server(
                 listener,
-                tls.acceptor(Gate {
-                    places: doors.protected.clone(),
-                    by_answer: false,
+                tls.acceptor(LimitingAcceptor {
+                    slots: port_slots.protected.clone(),
+                    trust_on_response: false,
                 }),
             )?;
-            runtime.spawn(watched(
+            runtime.spawn(supervise(
                 address,
                 server.serve(service(Access::Token(
                     protected.token.clone(),
-                    doors.protected.clone(),
+                    port_slots.protected.clone(),
                 ))),
             ));
         }
-        runtime.spawn(renew(protected));
+        runtime.spawn(reload_tls_files(protected));
     }
     drop(entered);
     Ok(HttpServer {
@@ -219,142 +222,150 @@ pub fn serve(
     })
 }
 
-fn runtime() -> io::Result<tokio::runtime::Runtime> {
+fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    // A stranger's request that meets a fault ends alone.
+    // A panic caused by an untrusted request must fail only that request.
     builder.on_thread_start(fsrepl::panics::contain_thread);
     builder
         .worker_threads(1)
-        .max_blocking_threads(limits::THREADS)
+        .max_blocking_threads(limits::BLOCKING_THREADS)
         .thread_name("http")
         .enable_all()
         .build()
 }
 
-/// The bounds of one listener.
+/// Creates the server of one listener, with its limits.
 fn server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<SocketAddr, A>> {
     listener.set_nonblocking(true)?;
     let mut server = axum_server::from_tcp(listener)?
         .acceptor(acceptor)
         .http1_only();
     let mut http = server.http_builder().http1();
-    // One request a connection: nobody keeps a place between requests.
+    // Allow one request per connection, so that no client holds a slot between requests.
     http.keep_alive(false)
         .timer(TokioTimer::new())
-        .header_read_timeout(limits::HEAD_TIME)
+        .header_read_timeout(limits::HEAD_TIMEOUT)
         .max_buf_size(limits::HEAD_BYTES);
     Ok(server)
 }
 
-async fn watched(
+async fn supervise(
     address: SocketAddr,
     serving: impl Future<Output = io::Result<()>> + Send + 'static,
 ) {
     match tokio::spawn(serving).await {
         Ok(Ok(())) => {}
-        Ok(Err(why)) => tracing::error!(%why, %address, "HTTP is not answered any more"),
-        // Nobody would be let in any more, and load balancers know the service by nothing else.
-        Err(fault) if fault.is_panic() => fsrepl::sys::exit_now(1),
+        Ok(Err(err)) => tracing::error!(%err, %address, "the HTTP server has stopped"),
+        // No connection would be accepted any more, and load balancers depend on the health URL, so
+        // exit.
+        Err(join_err) if join_err.is_panic() => fsrepl::sys::exit_now(1),
         Err(_) => {}
     }
 }
 
-async fn renew(mut protected: Protected) {
+async fn reload_tls_files(mut protected: TlsEndpoint) {
     loop {
-        tokio::time::sleep(limits::RENEW).await;
-        // Three looks at files, and rarely their reading.
-        let looked = tokio::task::spawn_blocking(move || {
-            protected.renew();
+        tokio::time::sleep(limits::RELOAD_INTERVAL).await;
+        // This checks three files and occasionally reads them.
+        let reloaded = tokio::task::spawn_blocking(move || {
+            protected.reload_if_changed();
             protected
         });
-        match looked.await {
-            Ok(back) => protected = back,
-            Err(why) => {
-                return tracing::error!(%why, "certificate, key and token are not looked at any more");
+        match reloaded.await {
+            Ok(updated) => protected = updated,
+            Err(err) => {
+                return tracing::error!(%err, "stopped reloading the certificate, key and token");
             }
         }
     }
 }
 
-// For how long a connection has its place: there is an end to each, however slowly a client reads or writes. Who gets one is
-// `fsrepl::places`' business.
+// Connection deadlines. Every connection is closed after a fixed time, however slowly the client
+// reads or writes. `fsrepl::connection_limiter` allocates the slots.
 
-/// Lets connections in.
+/// Admits connections within the slot limits.
 #[derive(Clone)]
-struct Gate {
-    pub places: Arc<PortSlots>,
-    /// Who is answered is known the next time. Behind TLS everybody is answered: there it takes a login.
-    pub by_answer: bool,
+struct LimitingAcceptor {
+    pub slots: Arc<PortSlots>,
+    /// Whether a client becomes trusted by receiving a response. Over TLS every client gets a
+    /// response, so it must authenticate instead.
+    pub trust_on_response: bool,
 }
 
-impl<S> Accept<TcpStream, S> for Gate {
-    type Stream = Guarded;
+impl<S> Accept<TcpStream, S> for LimitingAcceptor {
+    type Stream = DeadlineStream;
     type Service = S;
-    type Future = Ready<io::Result<(Guarded, S)>>;
+    type Future = Ready<io::Result<(DeadlineStream, S)>>;
 
     fn accept(&self, stream: TcpStream, service: S) -> Self::Future {
-        // A client that has gone already has no address any more.
+        // A client that has already disconnected has no peer address.
         let guarded = stream.peer_addr().and_then(|client| {
-            let place = self
-                .places
-                .take(client.ip(), &stream)
+            let slot = self
+                .slots
+                .acquire(client.ip(), &stream)
                 .ok_or(io::ErrorKind::ConnectionRefused)?;
             stream.set_nodelay(true)?;
-            Ok(Guarded {
+            Ok(DeadlineStream {
                 stream,
-                end: Box::pin(sleep(limits::LIFE)),
-                answered: !self.by_answer,
-                place,
+                deadline: Box::pin(sleep(limits::CONNECTION_LIFETIME)),
+                skip_trust: !self.trust_on_response,
+                slot,
             })
         });
         ready(guarded.map(|guarded| (guarded, service)))
     }
 }
 
-/// A connection that ends in time.
-struct Guarded {
+/// A connection with a deadline.
+struct DeadlineStream {
     stream: TcpStream,
-    end: Pin<Box<Sleep>>,
-    answered: bool,
-    place: PortSlot,
+    deadline: Pin<Box<Sleep>>,
+    skip_trust: bool,
+    slot: PortSlot,
 }
 
-impl Guarded {
-    /// The stream, as long as there is time.
-    fn alive(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
-        match self.end.as_mut().poll(context) {
+impl DeadlineStream {
+    /// Returns the stream, or a timeout error once the deadline has passed.
+    fn stream_before_deadline(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> io::Result<Pin<&mut TcpStream>> {
+        match self.deadline.as_mut().poll(context) {
             Poll::Ready(()) => Err(io::ErrorKind::TimedOut.into()),
             Poll::Pending => Ok(Pin::new(&mut self.stream)),
         }
     }
 
-    /// Who has been sent something is known the next time.
-    fn written(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if matches!(written, Poll::Ready(Ok(_))) && !std::mem::replace(&mut self.answered, true) {
-            self.place.known();
+    /// Marks the client as trusted after the first successful write.
+    fn after_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if matches!(written, Poll::Ready(Ok(_))) && !std::mem::replace(&mut self.skip_trust, true) {
+            self.slot.mark_trusted();
         }
         written
     }
 }
 
-impl AsyncRead for Guarded {
+impl AsyncRead for DeadlineStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.alive(context)?.poll_read(context, buffer)
+        self.stream_before_deadline(context)?
+            .poll_read(context, buffer)
     }
 }
 
-impl AsyncWrite for Guarded {
+impl AsyncWrite for DeadlineStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = self.alive(context)?.poll_write(context, bytes);
-        self.written(written)
+        let written = self
+            .stream_before_deadline(context)?
+            .poll_write(context, bytes);
+        self.after_write(written)
     }
 
     fn poll_write_vectored(
@@ -362,69 +373,71 @@ impl AsyncWrite for Guarded {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = self.alive(context)?.poll_write_vectored(context, slices);
-        self.written(written)
+        let written = self
+            .stream_before_deadline(context)?
+            .poll_write_vectored(context, slices);
+        self.after_write(written)
     }
 
-    // Head and body leave in one call, and so in one segment.
+    // Vectored writes send the head and body in one call, and so in one segment.
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.alive(context)?.poll_flush(context)
+        self.stream_before_deadline(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.alive(context)?.poll_shutdown(context)
+        self.stream_before_deadline(context)?.poll_shutdown(context)
     }
 }
 
-// Answers of a whole daemon.
+// The daemon as the source of HTTP responses.
 
-/// The daemon, asked over HTTP.
+/// Supplies HTTP responses from the daemon's state.
 struct NodeSource {
     pub node: Arc<Node>,
-    pub doors: Doors,
+    pub port_slots: ConnectionSlots,
 }
 
-impl AnswerSource for NodeSource {
-    fn serves(&self, module: &str) -> bool {
-        self.node.status_store.serves(module)
+impl ResponseSource for NodeSource {
+    fn is_serving(&self, module: &str) -> bool {
+        self.node.status_store.is_serving(module)
     }
 
     fn status(&self) -> Result<Value, String> {
-        operator::here(&self.node, Request::Status { module: None })
+        operator::handle_local(&self.node, Request::Status { module: None })
             .map_err(|failure| failure.to_string())
     }
 
-    fn figures(&self) -> Figures {
+    fn collect_metrics(&self) -> Metrics {
         let node = &self.node;
-        Figures {
+        Metrics {
             version: node.version.clone(),
             cluster: node.cluster.name.clone(),
             node: node.name().to_owned(),
             quorum: node.quorum().name().to_owned(),
-            modules: modules(node),
-            peers: peers(node),
-            connections: self.doors.connections().to_vec(),
+            modules: collect_modules(node),
+            peers: peer_metrics(node),
+            connections: self.port_slots.connections().to_vec(),
         }
     }
 }
 
-fn modules(node: &Arc<Node>) -> Vec<ModuleFigures> {
-    let handles: Vec<Handle> = node.modules.read().values().cloned().collect();
-    let held = node.addresses.held().ok();
+fn collect_modules(node: &Arc<Node>) -> Vec<ModuleMetrics> {
+    let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
+    let held = node.addresses.held_addresses().ok();
     let held = held.as_deref();
-    // At the same time: one that is stuck costs its own patience and nobody else's.
+    // Query the engines concurrently, so that a stuck one does not delay the others.
     std::thread::scope(|scope| {
-        let asked: Vec<_> = handles
+        let queries: Vec<_> = handles
             .iter()
-            .map(|handle| (handle, ask(scope, node, handle)))
+            .map(|handle| (handle, spawn_engine_query(scope, node, handle)))
             .collect();
-        let gathered = asked.into_iter().filter_map(|(handle, answer)| {
-            let engine = answer.and_then(|asking| asking.join().ok().flatten());
-            module(node, handle, held, engine)
+        let gathered = queries.into_iter().filter_map(|(handle, query)| {
+            let engine = query.and_then(|thread| thread.join().ok().flatten());
+            module_metrics(node, handle, held, engine)
         });
         gathered.collect()
     })
@@ -432,86 +445,87 @@ fn modules(node: &Arc<Node>) -> Vec<ModuleFigures> {
 
 type EngineQuery<'scope> = std::thread::ScopedJoinHandle<'scope, Option<Status>>;
 
-fn ask<'scope, 'env>(
+fn spawn_engine_query<'scope, 'env>(
     scope: &'scope std::thread::Scope<'scope, 'env>,
     node: &'env Arc<Node>,
-    handle: &'env Handle,
+    handle: &'env ModuleHandle,
 ) -> Option<EngineQuery<'scope>> {
     if handle.module.kind != ModuleKind::Mirror {
         return None;
     }
-    let question =
-        move || contain(|| operator::engine_status(node, &handle.module, limits::ENGINE)).flatten();
+    let work = move || {
+        contain(|| operator::engine_status(node, &handle.module, limits::ENGINE_TIMEOUT)).flatten()
+    };
     std::thread::Builder::new()
         .name("figures".into())
-        .spawn_scoped(scope, question)
+        .spawn_scoped(scope, work)
         .ok()
 }
 
-fn module(
+fn module_metrics(
     node: &Node,
-    handle: &Handle,
-    held: Option<&[Held]>,
+    handle: &ModuleHandle,
+    held: Option<&[AddressStatus]>,
     engine: Option<Status>,
-) -> Option<ModuleFigures> {
+) -> Option<ModuleMetrics> {
     let name = &handle.module.name;
-    let shown = node.status_store.own(name)?;
-    Some(ModuleFigures {
+    let snapshot = node.status_store.local_snapshot(name)?;
+    Some(ModuleMetrics {
         name: name.clone(),
-        age: shown.since.as_deref().and_then(age),
+        age: snapshot.since.as_deref().and_then(age_since),
         restarts: node.status_store.restarts(name),
-        addresses: held.map_or_else(Vec::new, |held| addresses(handle, held)),
+        addresses: held.map_or_else(Vec::new, |held| address_metrics(handle, held)),
         replicates: handle.module.kind == ModuleKind::Mirror,
         engine,
         farm: node.farm_status(name),
-        shown,
+        snapshot,
     })
 }
 
-fn age(since: &str) -> Option<Duration> {
+fn age_since(since: &str) -> Option<Duration> {
     let since = humantime::parse_rfc3339(since).ok()?;
-    // A clock that was put back is no age.
+    // If the clock was set back, report an age of zero.
     Some(SystemTime::now().duration_since(since).unwrap_or_default())
 }
 
-fn addresses(handle: &Handle, held: &[Held]) -> Vec<AddressFigures> {
+fn address_metrics(handle: &ModuleHandle, held: &[AddressStatus]) -> Vec<AddressMetrics> {
     let module = &handle.module;
-    let there = |address: &crate::config::VirtualIp| {
+    let is_held = |address: &crate::config::VirtualIp| {
         held.iter().any(|held| {
             held.module == module.name && held.ip == address.address && held.lost.is_none()
         })
     };
-    let one = |address: &crate::config::VirtualIp| AddressFigures {
+    let to_metrics = |address: &crate::config::VirtualIp| AddressMetrics {
         address: address.address.to_string(),
-        held: there(address),
+        held: is_held(address),
     };
-    // Where a script has moved an address to is not seen on any interface.
+    // An address that is managed by a script is not visible on any interface.
     module
         .virtual_ips
         .iter()
         .filter(|address| address.script.is_none())
-        .map(one)
+        .map(to_metrics)
         .collect()
 }
 
-fn peers(node: &Node) -> Vec<PeerFigures> {
-    let Some(beats) = node.beats.get() else {
+fn peer_metrics(node: &Node) -> Vec<PeerMetrics> {
+    let Some(heartbeats) = node.heartbeats.get() else {
         return Vec::new();
     };
     let others = node
         .cluster
         .nodes
         .iter()
-        .filter(|member| member.id != node.me);
+        .filter(|member| member.id != node.local_id);
     let peer = |member: &crate::config::NodeConfig| {
-        let links = beats.links(member.id);
+        let links = heartbeats.links(member.id);
         let networks = links
             .iter()
             .map(|link| (link.network, link.state, link.silence))
             .collect();
-        PeerFigures {
+        PeerMetrics {
             name: member.name.clone(),
-            presence: beats.presence(member.id),
+            presence: heartbeats.presence(member.id),
             networks,
         }
     };

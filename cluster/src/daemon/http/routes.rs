@@ -1,6 +1,6 @@
-//! What is answered to which request, and to whom.
+//! Routing and access control for the health, metrics and status endpoints.
 
-use super::metrics::Figures;
+use super::metrics::Metrics;
 use super::tls::SharedToken;
 use super::{limits, metrics};
 use axum::Router;
@@ -9,90 +9,91 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use fsrepl::places::PortSlots;
+use fsrepl::connection_limiter::PortSlots;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Whom the answers come from.
-pub trait AnswerSource: Send + Sync + 'static {
-    /// Whether a module serves here and is ready. Called for every health request: must not block.
-    fn serves(&self, module: &str) -> bool;
-    /// As `status --json`. May block.
+/// The source of the data that is served.
+pub trait ResponseSource: Send + Sync + 'static {
+    /// Returns true if the module is serving and ready on this node. It is called for every health
+    /// request and must not block.
+    fn is_serving(&self, module: &str) -> bool;
+    /// Returns the status as in `status --json`. May block.
     ///
     /// # Errors
-    /// In words.
+    /// Returns a message if the status cannot be collected.
     fn status(&self) -> Result<Value, String>;
-    /// For metrics. May block.
-    fn figures(&self) -> Figures;
+    /// Collects the metrics. May block.
+    fn collect_metrics(&self) -> Metrics;
 }
 
-/// Who is told more than the health of modules.
+/// The clients that may access more than the health URLs.
 #[derive(Clone)]
 pub enum Access {
-    /// This machine.
+    /// Clients on this host.
     Loopback,
-    /// Who sends the token, and has a place from then on.
+    /// Clients that send the token. They are then trusted by the connection limiter.
     Token(SharedToken, Arc<PortSlots>),
 }
 
-/// What all requests share.
+/// The state shared by all requests.
 #[derive(Clone)]
 pub struct HttpShared {
-    /// Answers.
-    pub source: Arc<dyn AnswerSource>,
-    /// Answers at once that ask others.
-    pub asking: Arc<Semaphore>,
+    /// The source of the responses.
+    pub source: Arc<dyn ResponseSource>,
+    /// Limits the number of concurrent blocking queries.
+    pub query_permits: Arc<Semaphore>,
 }
 
 impl HttpShared {
-    /// Of a source.
-    pub fn new(source: Arc<dyn AnswerSource>) -> HttpShared {
+    /// Creates the shared state for `source`.
+    pub fn new(source: Arc<dyn ResponseSource>) -> HttpShared {
         HttpShared {
             source,
-            asking: Arc::new(Semaphore::new(limits::ASKING)),
+            query_permits: Arc::new(Semaphore::new(limits::CONCURRENT_QUERIES)),
         }
     }
 }
 
-/// The routes of one port.
+/// Returns the routes of one port.
 pub fn router(shared: HttpShared, access: Access) -> Router {
     let private = Router::new()
         .route("/metrics", get(figures))
         .route("/api/v1/status", get(status))
-        .layer(from_fn_with_state(access, admit));
+        .layer(from_fn_with_state(access, authorize));
     Router::new()
-        .route("/health/{module}", asked_by_any())
-        .route("/var/modules/{module}/ready.txt", asked_by_any())
+        .route("/health/{module}", health_routes())
+        .route("/var/modules/{module}/ready.txt", health_routes())
         .merge(private)
         .fallback(|| async { plain(StatusCode::NOT_FOUND, "NOT FOUND") })
         .with_state(shared)
 }
 
-/// GET, HEAD, and OPTIONS, which is what HAProxy sends unless it is told otherwise.
-fn asked_by_any() -> MethodRouter<HttpShared> {
+/// Handles GET, HEAD and OPTIONS, which HAProxy sends by default.
+fn health_routes() -> MethodRouter<HttpShared> {
     get(health).options(|shared, module| async { health(shared, module).await.status() })
 }
 
 const TEXT: (HeaderName, HeaderValue) =
     (header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-const FRESH: (HeaderName, HeaderValue) =
+const NO_STORE: (HeaderName, HeaderValue) =
     (header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
 fn plain(status: StatusCode, body: &'static str) -> Response {
-    (status, [TEXT, FRESH], body).into_response()
+    (status, [TEXT, NO_STORE], body).into_response()
 }
 
 async fn health(State(shared): State<HttpShared>, Path(module): Path<String>) -> Response {
-    if shared.source.serves(&module) {
+    if shared.source.is_serving(&module) {
         plain(StatusCode::OK, "OK")
     } else {
         plain(StatusCode::NOT_FOUND, "NOT FOUND")
     }
 }
 
-async fn admit(
+async fn authorize(
     State(access): State<Access>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     request: Request,
@@ -102,17 +103,19 @@ async fn admit(
         Access::Loopback if from.ip().to_canonical().is_loopback() => next.run(request).await,
         Access::Loopback => plain(
             StatusCode::FORBIDDEN,
-            "answered to this machine only; others use [http] tls_port with a token\n",
+            "available only from this host; remote clients must use [http] tls_port with a token\n",
         ),
-        Access::Token(token, places) => {
-            let told = request.headers().get(header::AUTHORIZATION);
-            if told.is_some_and(|told| token.read().fits(told.as_bytes())) {
-                places.know([from.ip()]);
+        Access::Token(token, slots) => {
+            let authorization = request.headers().get(header::AUTHORIZATION);
+            if authorization
+                .is_some_and(|authorization| token.read().matches_header(authorization.as_bytes()))
+            {
+                slots.trust([from.ip()]);
                 return next.run(request).await;
             }
             let mut refusal = plain(
                 StatusCode::UNAUTHORIZED,
-                "send `Authorization: Bearer` with the token of [http] token_file\n",
+                "send `Authorization: Bearer` with the token from [http] token_file\n",
             );
             refusal
                 .headers_mut()
@@ -123,51 +126,52 @@ async fn admit(
 }
 
 async fn figures(State(shared): State<HttpShared>) -> Response {
-    match asked(&shared, |source| metrics::text(source.figures())).await {
+    match run_query(&shared, |source| metrics::render(source.collect_metrics())).await {
         Ok(Ok(text)) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
-        Ok(Err(why)) => failed(&why.to_string()),
+        Ok(Err(err)) => failed(&err.to_string()),
         Err(refusal) => refusal,
     }
 }
 
 async fn status(State(shared): State<HttpShared>) -> Response {
-    match asked(&shared, AnswerSource::status).await {
+    match run_query(&shared, ResponseSource::status).await {
         Ok(Ok(value)) => (
             [(header::CONTENT_TYPE, "application/json")],
             value.to_string(),
         )
             .into_response(),
-        Ok(Err(why)) => failed(&why),
+        Ok(Err(err)) => failed(&err),
         Err(refusal) => refusal,
     }
 }
 
-fn failed(why: &str) -> Response {
-    tracing::error!(why, "a request over HTTP failed");
+fn failed(err: &str) -> Response {
+    tracing::error!(err, "an HTTP request failed");
     plain(
         StatusCode::INTERNAL_SERVER_ERROR,
-        "failed; the daemon's log says why\n",
+        "failed; see the daemon's log for the cause\n",
     )
 }
 
-/// Asks in a thread of its own. A question that is stuck keeps its turn, so that no more threads than turns can be stuck.
-async fn asked<T: Send + 'static>(
+/// Runs a query on a blocking thread. A stuck query keeps its permit, which bounds the number of
+/// stuck threads.
+async fn run_query<T: Send + 'static>(
     shared: &HttpShared,
-    ask: impl FnOnce(&dyn AnswerSource) -> T + Send + 'static,
+    query: impl FnOnce(&dyn ResponseSource) -> T + Send + 'static,
 ) -> Result<T, Response> {
     let shared = shared.clone();
     let work = async move {
-        let turn = shared.asking.clone().acquire_owned().await.ok()?;
+        let permit = shared.query_permits.clone().acquire_owned().await.ok()?;
         let source = shared.source.clone();
-        let asking = move || {
-            let answer = ask(&*source);
-            drop(turn);
-            answer
+        let job = move || {
+            let result = query(&*source);
+            drop(permit);
+            result
         };
-        tokio::task::spawn_blocking(asking).await.ok()
+        tokio::task::spawn_blocking(job).await.ok()
     };
-    let refusal = || plain(StatusCode::SERVICE_UNAVAILABLE, "busy; ask again\n");
-    tokio::time::timeout(limits::ANSWER, work)
+    let refusal = || plain(StatusCode::SERVICE_UNAVAILABLE, "busy; try again\n");
+    tokio::time::timeout(limits::RESPONSE_TIMEOUT, work)
         .await
         .ok()
         .flatten()

@@ -1,12 +1,12 @@
-//! Both ports on the loopback, in front of a source that a test sets.
+//! Tests of both HTTP ports on the loopback interface, with a fake data source.
 
 mod bounds;
 mod page;
 mod protected;
 mod public;
 
-use super::metrics::Figures;
-use super::{AnswerSource, Doors, HttpServer, serve};
+use super::metrics::Metrics;
+use super::{ConnectionSlots, HttpServer, ResponseSource, serve};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -15,15 +15,15 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Longer than anything may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout that no successful operation reaches.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Modules that serve.
+/// A fake data source that holds the set of serving modules.
 #[derive(Default)]
-struct Set(Mutex<BTreeSet<String>>);
+struct FakeSource(Mutex<BTreeSet<String>>);
 
-impl AnswerSource for Set {
-    fn serves(&self, module: &str) -> bool {
+impl ResponseSource for FakeSource {
+    fn is_serving(&self, module: &str) -> bool {
         self.0.lock().contains(module)
     }
 
@@ -31,17 +31,17 @@ impl AnswerSource for Set {
         Ok(json!({ "schema": 1, "cluster": "demo" }))
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
+    fn collect_metrics(&self) -> Metrics {
+        Metrics {
             version: "1.2.3".into(),
             node: "node1".into(),
-            ..Figures::default()
+            ..Metrics::default()
         }
     }
 }
 
-impl Set {
-    fn serving(&self, module: &str, serves: bool) {
+impl FakeSource {
+    fn set_serving(&self, module: &str, serves: bool) {
         let mut modules = self.0.lock();
         if serves {
             modules.insert(module.to_owned());
@@ -51,17 +51,20 @@ impl Set {
     }
 }
 
-/// The public port.
-fn public(doors: &Doors) -> (HttpServer, Arc<Set>, SocketAddr) {
-    public_on("127.0.0.1", doors)
+/// Starts a server on the public port.
+fn start_public(limiters: &ConnectionSlots) -> (HttpServer, Arc<FakeSource>, SocketAddr) {
+    start_public_on("127.0.0.1", limiters)
 }
 
-fn public_on(ip: &str, doors: &Doors) -> (HttpServer, Arc<Set>, SocketAddr) {
+fn start_public_on(
+    ip: &str,
+    limiters: &ConnectionSlots,
+) -> (HttpServer, Arc<FakeSource>, SocketAddr) {
     let listener = TcpListener::bind((ip, 0)).unwrap();
     let address = listener.local_addr().unwrap();
-    let source = Arc::new(Set::default());
+    let source = Arc::new(FakeSource::default());
     (
-        serve(vec![listener], None, source.clone(), doors).unwrap(),
+        serve(vec![listener], None, source.clone(), limiters).unwrap(),
         source,
         address,
     )
@@ -69,18 +72,18 @@ fn public_on(ip: &str, doors: &Doors) -> (HttpServer, Arc<Set>, SocketAddr) {
 
 fn connect(to: SocketAddr) -> TcpStream {
     let client = TcpStream::connect(to).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     client
 }
 
-/// Status line, headers in small letters, body.
-fn ask(to: SocketAddr, method: &str, path: &str) -> (String, String, String) {
+/// Sends a request and returns the status line, the lowercased headers and the body.
+fn send_request(to: SocketAddr, method: &str, path: &str) -> (String, String, String) {
     let mut client = connect(to);
     write!(client, "{method} {path} HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-    whole(client)
+    read_response(client)
 }
 
-fn whole(mut client: impl Read) -> (String, String, String) {
+fn read_response(mut client: impl Read) -> (String, String, String) {
     let mut bytes = Vec::new();
     client.read_to_end(&mut bytes).unwrap();
     let text = String::from_utf8(bytes).unwrap();

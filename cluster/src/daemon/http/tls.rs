@@ -1,5 +1,6 @@
-//! What other hosts need for metrics and status: a certificate, its key, and the token that they send. Read before the daemon
-//! runs, and again when the files change, so that a renewed certificate needs no restart.
+//! The TLS certificate, key and bearer token that protect metrics and status for remote clients.
+//! They are loaded at startup and reloaded when the files change, so a renewed certificate needs no
+//! restart.
 
 use super::limits;
 use crate::config::Tls;
@@ -15,34 +16,34 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The token that clients send; only its digest is kept.
+/// The bearer token that clients must send. Only its digest is stored.
 #[derive(Clone, Copy)]
 pub struct Token(blake3::Hash);
 
 impl Token {
-    /// The token of a file's text.
+    /// Parses the content of a token file. Surrounding whitespace is ignored.
     ///
     /// # Errors
-    /// Too short, too long, or with characters that no header carries.
+    /// The token is too short or too long, or contains characters that are invalid in a header.
     pub fn parse(text: &str) -> Result<Token, String> {
         let token = text.trim();
-        if !(limits::TOKEN_LEAST..=limits::TOKEN_MOST).contains(&token.len()) {
+        if !(limits::MIN_TOKEN_CHARS..=limits::MAX_TOKEN_CHARS).contains(&token.len()) {
             return Err(format!(
-                "{} characters; it takes {} to {}",
+                "the token has {} characters; it must have {} to {}",
                 token.len(),
-                limits::TOKEN_LEAST,
-                limits::TOKEN_MOST
+                limits::MIN_TOKEN_CHARS,
+                limits::MAX_TOKEN_CHARS
             ));
         }
         if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err("blanks or characters other than ASCII in the token".into());
+            return Err("the token contains whitespace or non-ASCII characters".into());
         }
         Ok(Token(blake3::hash(token.as_bytes())))
     }
 
-    /// Whether it is what an `Authorization` header carries. How long that takes says nothing of the token: digests are
-    /// compared, in constant time.
-    pub fn fits(&self, authorization: &[u8]) -> bool {
+    /// Returns true if the value of an `Authorization` header contains this token. Digests are
+    /// compared in constant time, so the duration reveals nothing about the token.
+    pub fn matches_header(&self, authorization: &[u8]) -> bool {
         let Some((scheme, token)) = authorization.split_at_checked(b"Bearer ".len()) else {
             return false;
         };
@@ -50,154 +51,163 @@ impl Token {
     }
 }
 
-/// The token of today.
+/// The current token, which is replaced on reload.
 pub type SharedToken = Arc<RwLock<Token>>;
 
-/// The protected port, ready to be served.
-pub struct Protected {
+/// The loaded configuration of the TLS port.
+pub struct TlsEndpoint {
     settings: Tls,
-    stamp: Vec<Stamp>,
-    /// For the acceptor.
+    stamps: Vec<FileStamp>,
+    /// The TLS configuration for the acceptor.
     pub(super) config: RustlsConfig,
-    /// For the routes.
+    /// The token that the routes check.
     pub(super) token: SharedToken,
 }
 
-/// What changes when a file is replaced or written.
-type Stamp = Option<(u64, u64, i64, i64)>;
+/// The inode, size and modification time of a file, or `None` if it is inaccessible.
+type FileStamp = Option<(u64, u64, i64, i64)>;
 
-fn stamp(settings: &Tls) -> Vec<Stamp> {
-    let of = |path: &Path| {
+fn file_stamps(settings: &Tls) -> Vec<FileStamp> {
+    let stamp_of = |path: &Path| {
         std::fs::metadata(path)
             .ok()
             .map(|data| (data.ino(), data.len(), data.mtime(), data.mtime_nsec()))
     };
     [&settings.certificate, &settings.key, &settings.token_file]
-        .map(|path| of(path))
+        .map(|path| stamp_of(path))
         .to_vec()
 }
 
-impl Protected {
-    /// As configured; none: nothing is.
+impl TlsEndpoint {
+    /// Loads the TLS configuration. Returns `None` if TLS is not configured.
     ///
     /// # Errors
-    /// A file that cannot be used, by its name, with what to do.
-    pub fn of(http: &crate::config::Http) -> Result<Option<Protected>, Failure> {
-        http.tls.as_ref().map(Protected::load).transpose()
+    /// One of the files is unusable. The error names it and includes a hint.
+    pub fn from_config(http: &crate::config::Http) -> Result<Option<TlsEndpoint>, Failure> {
+        http.tls.as_ref().map(TlsEndpoint::load).transpose()
     }
 
-    fn load(settings: &Tls) -> Result<Protected, Failure> {
-        let stamp = stamp(settings);
-        let (config, token) = (server(settings)?, token(&settings.token_file)?);
+    fn load(settings: &Tls) -> Result<TlsEndpoint, Failure> {
+        let stamps = file_stamps(settings);
+        let (config, token) = (
+            load_server_config(settings)?,
+            load_token(&settings.token_file)?,
+        );
         let (config, token) = (
             RustlsConfig::from_config(Arc::new(config)),
             Arc::new(RwLock::new(token)),
         );
-        Ok(Protected {
+        Ok(TlsEndpoint {
             settings: settings.clone(),
-            stamp,
+            stamps,
             config,
             token,
         })
     }
 
-    /// Where it listens.
+    /// Returns the TCP port to listen on.
     pub fn port(&self) -> u16 {
         self.settings.port
     }
 
-    /// Takes in files that have changed; what cannot be used is said once, and what was there stays in use.
-    pub fn renew(&mut self) {
-        let now = stamp(&self.settings);
-        if now == self.stamp {
+    /// Reloads the files if any of them has changed. If they are unusable, logs the error once and
+    /// keeps the previous configuration.
+    pub fn reload_if_changed(&mut self) {
+        let current = file_stamps(&self.settings);
+        if current == self.stamps {
             return;
         }
-        self.stamp = now;
-        match (server(&self.settings), token(&self.settings.token_file)) {
+        self.stamps = current;
+        match (
+            load_server_config(&self.settings),
+            load_token(&self.settings.token_file),
+        ) {
             (Ok(config), Ok(token)) => {
                 self.config.reload_from_config(Arc::new(config));
                 *self.token.write() = token;
-                tracing::info!("certificate, key and token of the HTTP server were read again");
+                tracing::info!("reloaded the certificate, key and token of the HTTP server");
             }
             (Err(failure), _) | (_, Err(failure)) => {
-                tracing::error!(%failure, "certificate, key and token stay as they were")
+                tracing::error!(%failure, "failed to reload the certificate, key and token; keeping the previous ones")
             }
         }
     }
 }
 
-fn failure(path: &Path, why: impl std::fmt::Display, cure: &str) -> Failure {
+fn file_error(path: &Path, err: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(
         FailureKind::Usage,
-        format!("cannot answer HTTP with TLS, because of {}", path.display()),
-        why.to_string(),
-        cure,
+        format!("cannot serve HTTPS with {}", path.display()),
+        err.to_string(),
+        hint,
     )
 }
 
-fn read(path: &Path, cure: &str) -> Result<Vec<u8>, Failure> {
+fn read_file(path: &Path, hint: &str) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(limits::FILE).read_to_end(&mut bytes));
-    read.map_err(|why| failure(path, why, cure))?;
+    let read =
+        File::open(path).and_then(|file| file.take(limits::MAX_FILE_BYTES).read_to_end(&mut bytes));
+    read.map_err(|err| file_error(path, err, hint))?;
     Ok(bytes)
 }
 
-fn token(path: &Path) -> Result<Token, Failure> {
-    let cure =
-        "put a long random word into it (`openssl rand -hex 32`), for root alone (chmod 600)";
+fn load_token(path: &Path) -> Result<Token, Failure> {
+    let hint = "write a long random token to the file (`openssl rand -hex 32`) and make it readable only by root (chmod 600)";
     let mode = std::fs::metadata(path)
-        .map_err(|why| failure(path, why, cure))?
+        .map_err(|err| file_error(path, err, hint))?
         .mode();
     if mode & 0o007 != 0 {
-        return Err(failure(
+        return Err(file_error(
             path,
             format!(
-                "everybody on this machine may use it (mode {:04o})",
+                "the file is accessible to all users (mode {:04o})",
                 mode & 0o7777
             ),
-            cure,
+            hint,
         ));
     }
-    let text = String::from_utf8(read(path, cure)?).map_err(|why| failure(path, why, cure))?;
-    Token::parse(&text).map_err(|why| failure(path, why, cure))
+    let text =
+        String::from_utf8(read_file(path, hint)?).map_err(|err| file_error(path, err, hint))?;
+    Token::parse(&text).map_err(|err| file_error(path, err, hint))
 }
 
-fn server(settings: &Tls) -> Result<ServerConfig, Failure> {
-    let cure = "name a file with the certificate and those that vouch for it, in PEM";
-    let bytes = read(&settings.certificate, cure)?;
+fn load_server_config(settings: &Tls) -> Result<ServerConfig, Failure> {
+    let hint = "specify a PEM file that contains the certificate and its chain";
+    let bytes = read_file(&settings.certificate, hint)?;
     let chain: Result<Vec<CertificateDer<'static>>, _> =
         CertificateDer::pem_slice_iter(&bytes).collect();
-    let chain = chain.map_err(|why| failure(&settings.certificate, why, cure))?;
+    let chain = chain.map_err(|err| file_error(&settings.certificate, err, hint))?;
     if chain.is_empty() {
-        return Err(failure(
+        return Err(file_error(
             &settings.certificate,
-            "there is no certificate in it",
-            cure,
+            "the file contains no certificate",
+            hint,
         ));
     }
-    let cure = "name a file with the certificate's private key, in PEM, without a passphrase";
-    let key = PrivateKeyDer::from_pem_slice(&read(&settings.key, cure)?)
-        .map_err(|why| failure(&settings.key, why, cure))?;
+    let hint =
+        "specify a PEM file that contains the certificate's private key, without a passphrase";
+    let key = PrivateKeyDer::from_pem_slice(&read_file(&settings.key, hint)?)
+        .map_err(|err| file_error(&settings.key, err, hint))?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|why| {
-        failure(
+    let builder = builder.map_err(|err| {
+        file_error(
             &settings.certificate,
-            why,
-            "use another build of understudy",
+            err,
+            "use a different build of understudy",
         )
     })?;
-    let cure = format!(
+    let hint = format!(
         "use the key that belongs to {}",
         settings.certificate.display()
     );
     let config = builder.with_no_client_auth().with_single_cert(chain, key);
-    let mut config = config.map_err(|why| {
-        failure(
+    let mut config = config.map_err(|err| {
+        file_error(
             &settings.key,
-            format!("key and certificate do not go together: {why}"),
-            &cure,
+            format!("the key does not match the certificate: {err}"),
+            &hint,
         )
     })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -209,10 +219,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_fits_itself_and_nothing_else() {
+    fn token_matches_only_its_bearer_header() {
         let token = Token::parse("0123456789abcdef\n").unwrap();
-        assert!(token.fits(b"Bearer 0123456789abcdef"));
-        assert!(token.fits(b"bearer 0123456789abcdef"));
+        assert!(token.matches_header(b"Bearer 0123456789abcdef"));
+        assert!(token.matches_header(b"bearer 0123456789abcdef"));
         for other in [
             "",
             "Bearer",
@@ -222,18 +232,18 @@ mod tests {
             "Basic 0123456789abcdef",
             "0123456789abcdef",
         ] {
-            assert!(!token.fits(other.as_bytes()), "{other}");
+            assert!(!token.matches_header(other.as_bytes()), "{other}");
         }
     }
 
     #[test]
-    fn tokens_that_can_be_guessed_or_never_sent_are_refused() {
+    fn weak_or_invalid_tokens_are_rejected() {
         for bad in [
             "",
             "short",
             "sixteen letters and blanks",
             "0123456789abcdeä",
-            &"x".repeat(limits::TOKEN_MOST + 1),
+            &"x".repeat(limits::MAX_TOKEN_CHARS + 1),
         ] {
             assert!(Token::parse(bad).is_err(), "{bad}");
         }

@@ -1,22 +1,23 @@
-//! This node's directories: what the replica is (asked of the engines while they run, read otherwise), and who still uses them.
+//! The state of this node's replicated directories, and the processes that still use them. The
+//! state comes from the engines while they run, and is read from disk otherwise.
 
 use super::super::node::Node;
-use super::{ASKED, CUT_OFF, LOOK, Mirror};
+use super::{FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL, Mirror};
 use crate::config::Module;
 use crate::controller::{Session, Stored};
 use crate::daemon::status_store::StatusStore;
-use crate::engine::{self, Group};
-use crate::module::process::{ProcessIdentity, signal_one};
-use crate::replica::{Generation, Replica, together};
-use fsrepl::kept::consistent::Restored;
-use fsrepl::node::api::{KeptTree, View};
-use fsrepl::node::change::Change;
+use crate::engine::{self, EngineGroup};
+use crate::module::process::{ProcessIdentity, signal_process};
+use crate::replica::{Generation, Replica, merge_replicas};
+use fsrepl::conflict_copy::snapshot::RollbackReport;
+use fsrepl::node::api::{ConflictCopyInfo, EngineView};
+use fsrepl::node::change::IdentityChange;
 use fsrepl::node::holders::{Holder, users_of};
-use fsrepl::node::identity::{Identity, Right};
-use fsrepl::node::mounts::replica_on;
-use fsrepl::node::offline::Offline;
-use fsrepl::node::over::ReadOnlyCover;
-use fsrepl::node::{keeping, mount};
+use fsrepl::node::identity::{Identity, LeaseHolder};
+use fsrepl::node::mount_guard::ReadOnlyCover;
+use fsrepl::node::mounts::engine_device_on;
+use fsrepl::node::offline::OfflineReplica;
+use fsrepl::node::{conflict_commands, mount};
 use fsrepl::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -25,20 +26,20 @@ use std::sync::Arc;
 use std::time::Instant;
 use uuid::Uuid;
 
-/// The replica of one module.
+/// The local replica of one module.
 #[derive(Debug)]
-pub struct Disk {
-    /// At least one; the first is the one whose set names the module to the quorum.
+pub struct LocalReplica {
+    /// Never empty. The replica set of the first directory identifies the module to the quorum.
     directories: Vec<Directory>,
     state: PathBuf,
     run: PathBuf,
     module: String,
     boot: String,
     durable: bool,
-    /// Trees kept in them, as they were when no engine ran.
-    kept: Vec<KeptTree>,
-    /// Why it could not be read.
-    pub fault: Option<String>,
+    /// The conflict copies in the directories, as last read while no engine was running.
+    conflict_copies: Vec<ConflictCopyInfo>,
+    /// The error from the last attempt to read the replica, if it failed.
+    pub read_error: Option<String>,
 }
 
 /// One replicated directory.
@@ -46,50 +47,51 @@ pub struct Disk {
 struct Directory {
     path: PathBuf,
     engine: String,
-    /// As it was last seen.
+    /// The last known identity.
     identity: Option<Identity>,
 }
 
-impl Disk {
-    pub fn new(node: &Node, module: &Module) -> Disk {
-        let directory = |(path, engine): (&crate::config::Replicate, String)| Directory {
+impl LocalReplica {
+    pub fn new(node: &Node, module: &Module) -> LocalReplica {
+        let directory = |(path, engine): (&crate::config::ReplicateConfig, String)| Directory {
             path: path.directory.clone(),
             engine,
             identity: None,
         };
-        Disk {
+        LocalReplica {
             directories: module
                 .replicate
                 .iter()
-                .zip(module.engines())
+                .zip(module.engine_names())
                 .map(directory)
                 .collect(),
-            state: node.home.state.clone(),
-            run: node.home.run.clone(),
+            state: node.paths.state.clone(),
+            run: node.paths.run.clone(),
             module: module.name.clone(),
             boot: node.boot.clone(),
             durable: module.ack == fsrepl::node::options::Ack::Disk,
-            kept: Vec::new(),
-            fault: None,
+            conflict_copies: Vec::new(),
+            read_error: None,
         }
     }
 
-    /// Trees of lost data that are kept in its directories, while no engine runs.
-    pub fn kept(&self) -> &[KeptTree] {
-        &self.kept
+    /// Returns the conflict copies in the directories. It is current only while no engine is
+    /// running.
+    pub fn conflict_copies(&self) -> &[ConflictCopyInfo] {
+        &self.conflict_copies
     }
 
-    /// For the decisions: all directories as one.
+    /// Returns the merged state of all directories, on which decisions are based.
     pub fn replica(&self) -> Replica {
         let all: Vec<Replica> = self
             .directories
             .iter()
-            .map(|directory| self.of(directory.identity.as_ref()))
+            .map(|directory| self.summarize(directory.identity.as_ref()))
             .collect();
-        together(&all)
+        merge_replicas(&all)
     }
 
-    /// The same with what else the controller goes by.
+    /// Returns the merged state together with the other stored values that the controller needs.
     pub fn stored(&self) -> Stored {
         Stored {
             replica: self.replica(),
@@ -98,38 +100,42 @@ impl Disk {
         }
     }
 
-    fn of(&self, identity: Option<&Identity>) -> Replica {
+    fn summarize(&self, identity: Option<&Identity>) -> Replica {
         identity.map_or_else(Replica::default, |identity| {
-            Replica::of(identity, &self.boot, self.durable)
+            Replica::from_identity(identity, &self.boot, self.durable)
         })
     }
 
-    /// The set that the module is; none before the first copy, and where a directory of several cannot be read.
-    pub fn set(&self) -> Option<Uuid> {
+    /// Returns the ID of the module's replica set. Returns `None` before the initial sync, or if
+    /// one of several directories is unreadable.
+    pub fn set_id(&self) -> Option<Uuid> {
         let [first, others @ ..] = self.directories.as_slice() else {
             return None;
         };
-        let known = others.is_empty() || self.fault.is_none();
+        let is_readable = others.is_empty() || self.read_error.is_none();
         first
             .identity
             .as_ref()
-            .filter(|_| known)
+            .filter(|_| is_readable)
             .map(|identity| identity.set)
     }
 
-    /// There is a replica in one of its directories.
+    /// Returns true if at least one directory is a replica.
     pub fn is_replica(&self) -> bool {
         self.directories
             .iter()
             .any(|directory| directory.identity.is_some())
     }
 
-    /// What a directory holds that is no copy of this module's is given up for the peer's. Where others are copies, this one was
-    /// added: then it has to be empty, or the operator's word counts.
-    pub fn may_discard(&self, place: usize) -> bool {
+    /// Returns true if the directory at `index` is not a copy of this module's data and may be
+    /// replaced with the peer's.
+    ///
+    /// If other directories are replicas, this one was added later. It must then be empty, unless
+    /// the operator confirms.
+    pub fn may_discard(&self, index: usize) -> bool {
         match self
             .directories
-            .get(place)
+            .get(index)
             .map(|directory| &directory.identity)
         {
             Some(Some(identity)) => identity.current.is_nil(),
@@ -137,35 +143,38 @@ impl Disk {
         }
     }
 
-    /// What a directory missed of the others' history: it has to know those generations as past when all begin a new one.
-    pub fn missed(&self, place: usize) -> Vec<Generation> {
-        let own = self.of(self
-            .directories
-            .get(place)
-            .and_then(|directory| directory.identity.as_ref()));
-        if own.current.is_none() {
+    /// Returns the generations that the directory at `index` has missed compared with the others.
+    /// They must enter its history when all directories start a new generation.
+    pub fn missed_generations(&self, index: usize) -> Vec<Generation> {
+        let local = self.summarize(
+            self.directories
+                .get(index)
+                .and_then(|directory| directory.identity.as_ref()),
+        );
+        if local.current.is_none() {
             return Vec::new();
         }
         self.replica()
             .lineage()
             .into_iter()
-            .filter(|generation| !own.knows(*generation))
+            .filter(|generation| !local.has_generation(*generation))
             .collect()
     }
 
-    /// Takes in what the engines say. True: it is news.
-    pub fn see(&mut self, view: &View) -> bool {
-        let mut news = false;
+    /// Updates the identities from the engines' status. Returns true if any has changed.
+    pub fn update_from_view(&mut self, view: &EngineView) -> bool {
+        let mut changed = false;
         for (directory, identity) in self.directories.iter_mut().zip(&view.identities) {
             if identity.is_some() && directory.identity != *identity {
                 directory.identity.clone_from(identity);
-                news = true;
+                changed = true;
             }
         }
-        news
+        changed
     }
 
-    /// The sessions of all directories as one; none: not all have one.
+    /// Returns the combined session of all directories, or `None` unless every directory has an
+    /// identity.
     pub fn session(&self) -> Option<Session> {
         let all: Option<Vec<&Identity>> = self
             .directories
@@ -176,52 +185,57 @@ impl Disk {
         let first = all.first()?;
         Some((
             first.current,
-            session_of(all.iter().map(|identity| identity.session)),
+            combine_sessions(all.iter().map(|identity| identity.session)),
         ))
     }
 
-    /// Reads it where no engine runs.
-    pub fn read(&mut self) {
-        let mut fault = None;
-        self.kept.clear();
+    /// Reads the replica from disk. No engine may be running.
+    pub fn read_from_disk(&mut self) {
+        let mut read_error = None;
+        self.conflict_copies.clear();
         for directory in &mut self.directories {
-            if let Ok(answer) = keeping::offline(&directory.path) {
-                self.kept.extend(keeping::newest(answer.kept));
+            if let Ok(listing) = conflict_commands::list_offline(&directory.path) {
+                self.conflict_copies
+                    .extend(conflict_commands::summarize_newest(listing.kept));
             }
-            match Offline::open(&directory.path, &self.state) {
+            match OfflineReplica::open(&directory.path, &self.state) {
                 Ok(offline) => directory.identity = offline.identity().cloned(),
-                Err(failure) => drop(fault.get_or_insert(failure.to_string())),
+                Err(failure) => drop(read_error.get_or_insert(failure.to_string())),
             }
         }
-        if let Some(why) = fault.as_ref().filter(|_| self.fault != fault) {
-            tracing::warn!(module = self.module, why, "the replica cannot be read");
+        if let Some(reason) = read_error
+            .as_ref()
+            .filter(|_| self.read_error != read_error)
+        {
+            tracing::warn!(module = self.module, reason, "failed to read the replica");
         }
-        self.fault = fault;
+        self.read_error = read_error;
     }
 
-    /// Puts the state from before an unfinished resync back; with `dry_run` only says whether that can be done.
-    pub fn put_back(&mut self, dry_run: bool) -> Result<Option<Restored>, Failure> {
+    /// Restores the pre-resync snapshot. With `dry_run`, only checks that this is possible.
+    pub fn restore_snapshot(&mut self, dry_run: bool) -> Result<Option<RollbackReport>, Failure> {
         let [directory] = self.directories.as_mut_slice() else {
-            // One may have ended its resync, and dropped what it had kept, while another had not.
-            let (why, cure) = (
-                "it has several directories, whose states of one moment are not kept",
-                "let the resync end",
+            // One directory may have completed its resync and dropped its snapshot while another
+            // has not.
+            let (reason, hint) = (
+                "the module has several directories, for which no consistent snapshot is kept",
+                "let the resync complete",
             );
             return Err(Failure::new(
                 FailureKind::Refused,
-                "cannot put the last consistent state back",
-                why,
-                cure,
+                "cannot restore the pre-resync snapshot",
+                reason,
+                hint,
             ));
         };
-        let mut offline = Offline::open(&directory.path, &self.state)?;
-        let done = offline.put_back(dry_run);
+        let mut offline = OfflineReplica::open(&directory.path, &self.state)?;
+        let result = offline.restore_snapshot(dry_run);
         directory.identity = offline.identity().cloned();
-        done
+        result
     }
 
-    /// While nothing runs on it, others can read the directory and not change it: what they changed would be missing on the
-    /// other node. A directory that is no replica yet is nobody's business.
+    /// Makes the directories read-only while the module is not running, because changes would be
+    /// missing on the peer. A directory that is not a replica yet is left writable.
     pub fn guard(&self) {
         for directory in self
             .directories
@@ -231,108 +245,112 @@ impl Disk {
             if mount::is_covered(&directory.path) {
                 continue;
             }
-            if let Err(failure) = ReadOnlyCover::put(&directory.path) {
-                tracing::warn!(module = self.module, %failure, "the directory can be changed while nothing replicates it");
+            if let Err(failure) = ReadOnlyCover::attach(&directory.path) {
+                tracing::warn!(module = self.module, %failure, "failed to protect the directory; it can be modified without being replicated");
             }
         }
     }
 
-    /// The operator wants to edit it all the same; the next start finds what changed.
+    /// Removes the read-only guard so that the operator can edit the directories. The next start
+    /// detects the changes.
     pub fn unguard(&self) {
         for directory in &self.directories {
-            if let Err(failure) = mount::clean(&directory.path) {
-                tracing::warn!(module = self.module, %failure, "the cover cannot be taken off");
+            if let Err(failure) = mount::remove_stale_mounts(&directory.path) {
+                tracing::warn!(module = self.module, %failure, "failed to remove the read-only guard");
             }
         }
     }
 
-    /// Moves the right, in the session that it was meant for and in no other.
-    pub fn record_right(
+    /// Records the holder of the failover lease. Fails unless the given session is the current one.
+    pub fn record_lease_holder(
         &mut self,
-        right: Right,
+        holder: LeaseHolder,
         (generation, session): Session,
-        engine_runs: bool,
-        app_runs: bool,
+        engine_running: bool,
+        app_running: bool,
     ) -> Result<(), Failure> {
         if let [only] = self.directories.as_mut_slice() {
-            let places = Places {
+            let dirs = NodeDirs {
                 run: &self.run,
                 state: &self.state,
             };
             return only.record(
-                &places,
-                &Change::Right {
-                    right,
+                &dirs,
+                &IdentityChange::MoveLease {
+                    holder,
                     generation,
                     session,
                 },
-                engine_runs,
-                app_runs,
+                engine_running,
+                app_running,
             );
         }
         if self.session() != Some((generation, session)) {
-            let why = "it was meant for another session or generation";
+            let reason = "the change was intended for a different session or generation";
             return Err(Failure::new(
                 FailureKind::Refused,
                 "cannot record a change",
-                why,
+                reason,
                 "",
             ));
         }
-        self.each(engine_runs, app_runs, |identity| {
-            identity.map(|identity| Change::Right {
-                right,
+        self.record_in_each(engine_running, app_running, |identity| {
+            identity.map(|identity| IdentityChange::MoveLease {
+                holder,
                 generation: identity.current,
                 session: identity.session,
             })
         })
     }
 
-    /// The peer goes on as `next`, unless something here has begun that this did not see yet.
+    /// Records consent to the peer's generation `next`. Fails if a directory has started a
+    /// generation that the daemon has not seen yet.
     pub fn yield_to(
         &mut self,
         next: Generation,
-        engine_runs: bool,
-        app_runs: bool,
+        engine_running: bool,
+        app_running: bool,
     ) -> Result<(), Failure> {
-        self.each(engine_runs, app_runs, |identity| {
-            identity.map(|identity| Change::YieldTo {
+        self.record_in_each(engine_running, app_running, |identity| {
+            identity.map(|identity| IdentityChange::YieldTo {
                 next,
                 from: identity.current,
             })
         })
     }
 
-    /// Records a change, on disk when this returns: by the engines if they run, else here. Not here while the application runs:
-    /// that would take off what a dead engine left over the directory, and the application would go on beneath it.
+    /// Durably records a change, through the engines if they are running and directly otherwise.
+    ///
+    /// It is never recorded directly while the application is running. That would remove the mount
+    /// left by a dead engine, and the application would continue on the backing directory.
     pub fn record(
         &mut self,
-        change: &Change,
-        engine_runs: bool,
-        app_runs: bool,
+        change: &IdentityChange,
+        engine_running: bool,
+        app_running: bool,
     ) -> Result<(), Failure> {
         let several = self.directories.len() > 1;
-        // Of several, one that was added is no replica yet: nothing can be recorded of it.
-        self.each(engine_runs, app_runs, |identity| {
+        // Skip a directory that was added to the module and is not a replica yet.
+        self.record_in_each(engine_running, app_running, |identity| {
             (identity.is_some() || !several).then(|| change.clone())
         })
     }
 
-    /// In every directory, whatever happens in another one; the first failure.
-    fn each(
+    /// Records a change in every directory, even if some fail. Returns the first failure.
+    fn record_in_each(
         &mut self,
-        engine_runs: bool,
-        app_runs: bool,
-        change: impl Fn(Option<&Identity>) -> Option<Change>,
+        engine_running: bool,
+        app_running: bool,
+        change: impl Fn(Option<&Identity>) -> Option<IdentityChange>,
     ) -> Result<(), Failure> {
-        let places = Places {
+        let dirs = NodeDirs {
             run: &self.run,
             state: &self.state,
         };
         let mut outcome = Ok(());
         for directory in &mut self.directories {
             if let Some(change) = change(directory.identity.as_ref()) {
-                let recorded = directory.record(&places, &change, engine_runs, app_runs);
+                let recorded = directory.record(&dirs, &change, engine_running, app_running);
                 outcome = outcome.and(recorded);
             }
         }
@@ -340,15 +358,16 @@ impl Disk {
     }
 }
 
-/// One number for the sessions of all directories; that of the only one as it is.
-fn session_of(sessions: impl Iterator<Item = u64>) -> u64 {
-    // FNV: that two groups of small counters meet is as good as impossible.
+/// Combines the session numbers of all directories into one. A single number is returned unchanged.
+fn combine_sessions(sessions: impl Iterator<Item = u64>) -> u64 {
+    // This is an FNV hash. A collision between two lists of small counters is practically
+    // impossible.
     sessions.fold(0, |sum, session| {
         sum.wrapping_mul(0x0000_0100_0000_01b3) ^ session
     })
 }
 
-struct Places<'a> {
+struct NodeDirs<'a> {
     run: &'a Path,
     state: &'a Path,
 }
@@ -356,19 +375,20 @@ struct Places<'a> {
 impl Directory {
     fn record(
         &mut self,
-        places: &Places<'_>,
-        change: &Change,
-        engine_runs: bool,
-        app_runs: bool,
+        dirs: &NodeDirs<'_>,
+        change: &IdentityChange,
+        engine_running: bool,
+        app_running: bool,
     ) -> Result<(), Failure> {
-        if engine_runs {
-            match engine::record(places.run, &self.engine, change) {
-                // The engine's next news say what it is now; until then this is known.
+        if engine_running {
+            match engine::record_change(dirs.run, &self.engine, change) {
+                // Apply the change to the cached identity, which the engine's next status update
+                // replaces.
                 Ok(()) => {
                     if let Some(identity) = self
                         .identity
                         .as_mut()
-                        .filter(|identity| change.fits(identity))
+                        .filter(|identity| change.applies_to(identity))
                     {
                         change.apply(identity);
                     }
@@ -378,33 +398,35 @@ impl Directory {
                 Err(_) => {}
             }
         }
-        if app_runs {
-            let why = "the application still runs on the directory of an engine that is gone";
+        if app_running {
+            let reason =
+                "the application is still running on the directory of an engine that has exited";
             return Err(Failure::new(
                 FailureKind::Refused,
                 "cannot record a change",
-                why,
-                "it is being stopped",
+                reason,
+                "wait until the application has been stopped",
             ));
         }
-        let mut offline = Offline::open(&self.path, places.state)?;
-        self.identity = Some(offline.change(change)?.clone());
+        let mut offline = OfflineReplica::open(&self.path, dirs.state)?;
+        self.identity = Some(offline.record_change(change)?.clone());
         Ok(())
     }
 }
 
-// Whoever still uses the directories when the engine has to leave them: an administrator's shell, a backup, a container that
-// nobody stopped. The application has stopped by then, and the other node waits.
+// Stopping processes that still use the directories when the engine must unmount them, such as an
+// administrator's shell, a backup or a container. By then the application has stopped and the peer
+// is waiting.
 //
-// Each is named, asked (as a terminal that is closed asks a shell), and killed a moment later. What no signal reaches is cut
-// off: a process that waits for a disk, a file system mounted inside, a loop device, an export. The engine then takes the
-// directory away and ends its connection in the kernel, so that what is still written there fails instead of being taken for
-// acknowledged.
+// Each process is logged, receives the signals of a closing terminal, and is killed shortly
+// afterwards. Users that no signal can remove are cut off: a process blocked on a disk, a nested
+// mount, a loop device or an export. The engine then detaches the mount and aborts its FUSE
+// connection, so that further writes fail instead of appearing to be acknowledged.
 
-/// What the thread works with.
-struct Release {
-    engine: Group,
-    /// Directories, and the file systems on them.
+/// The state of the thread that releases the directories.
+struct UnmountWorker {
+    engine: EngineGroup,
+    /// The mounted directories and their device numbers.
     mounted: Vec<(PathBuf, String)>,
     spared: Arc<Mutex<Vec<u32>>>,
     status_store: Arc<StatusStore>,
@@ -412,68 +434,70 @@ struct Release {
 }
 
 impl Mirror {
-    /// Tells a primary's engine to end, and sees to it that nobody keeps it from that. Returns at once.
-    pub(super) fn leave_directories(&self, engine: &Group) {
+    /// Requests that a primary's engines exit, and starts a thread that stops any process that
+    /// blocks the unmount. Returns immediately.
+    pub(super) fn release_directories(&self, engine: &EngineGroup) {
         let directories = self
             .module
             .replicate
             .iter()
             .map(|replicate| replicate.directory.clone());
         let mounted = directories
-            .filter_map(|directory| replica_on(&directory).map(|device| (directory, device)))
+            .filter_map(|directory| engine_device_on(&directory).map(|device| (directory, device)))
             .collect();
         engine.terminate();
-        let release = Release {
+        let worker = UnmountWorker {
             engine: engine.clone(),
             mounted,
             spared: self.engine_pids.clone(),
             status_store: self.status_store.clone(),
             module: self.module.name.clone(),
         };
-        if let Err(why) = std::thread::Builder::new()
+        if let Err(err) = std::thread::Builder::new()
             .name("release".into())
-            .spawn(move || release.run())
+            .spawn(move || worker.run())
         {
-            tracing::error!(module = self.module.name, %why, "nobody looks who still uses the directories");
+            tracing::error!(module = self.module.name, %err, "failed to start the thread that finds processes blocking the unmount");
         }
     }
 }
 
-impl Release {
+impl UnmountWorker {
     fn run(&self) {
-        let begun = Instant::now();
-        let mut asked: Vec<(ProcessIdentity, Instant)> = Vec::new();
-        let mut pause = LOOK.0;
+        let started = Instant::now();
+        let mut signalled: Vec<(ProcessIdentity, Instant)> = Vec::new();
+        let mut interval = HOLDER_SCAN_INTERVAL.0;
         loop {
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(LOOK.1);
-            if self.engine.is_over() {
+            std::thread::sleep(interval);
+            interval = (interval * 2).min(HOLDER_SCAN_INTERVAL.1);
+            if self.engine.has_exited() {
                 return;
             }
             let users = self.users();
-            if begun.elapsed() >= CUT_OFF {
-                return self.cut_off(&users);
+            if started.elapsed() >= FORCED_UNMOUNT_DELAY {
+                return self.force_unmount(&users);
             }
             for user in users {
-                // It may have ended since.
-                let Some(process) = ProcessIdentity::of(user.pid) else {
+                // The process may have exited in the meantime.
+                let Some(process) = ProcessIdentity::from_pid(user.pid) else {
                     continue;
                 };
-                match asked.iter().find(|(known, _)| *known == process) {
+                match signalled.iter().find(|(known, _)| *known == process) {
                     None => {
                         let text = format!(
-                            "{user} still uses what the module replicates: it is asked to end, and killed after {ASKED:?}"
+                            "{user} is still using a replicated directory; terminating it, and killing it after {HOLDER_KILL_DELAY:?}"
                         );
                         self.status_store
                             .note(&self.module, &text, "directory_in_use");
-                        // An interactive shell heeds only the second, and what was stopped heeds neither before the third.
+                        // An interactive shell ignores SIGTERM but not SIGHUP, and a stopped
+                        // process handles neither until it receives SIGCONT.
                         [Signal::TERM, Signal::HUP, Signal::CONT]
                             .into_iter()
-                            .for_each(|signal| signal_one(process, signal));
-                        asked.push((process, Instant::now()));
+                            .for_each(|signal| signal_process(process, signal));
+                        signalled.push((process, Instant::now()));
                     }
-                    Some((_, since)) if since.elapsed() >= ASKED => {
-                        signal_one(process, Signal::KILL)
+                    Some((_, since)) if since.elapsed() >= HOLDER_KILL_DELAY => {
+                        signal_process(process, Signal::KILL)
                     }
                     Some(_) => {}
                 }
@@ -487,52 +511,55 @@ impl Release {
             .mounted
             .iter()
             .flat_map(|(directory, device)| users_of(device, directory));
-        all.filter(|user| may_be_ended(user.pid, &spared)).collect()
+        all.filter(|user| may_be_killed(user.pid, &spared))
+            .collect()
     }
 
-    /// Where nothing is in use any more, the engine is busy with the last writes, and takes as long as they take.
-    fn cut_off(&self, users: &[Holder]) {
-        let held = self
+    /// Forces the unmount. Does nothing if the directories are no longer in use, because the engine
+    /// is then draining its last writes, which has no time limit.
+    fn force_unmount(&self, users: &[Holder]) {
+        let is_mounted = self
             .mounted
             .iter()
-            .any(|(directory, device)| replica_on(directory).as_ref() == Some(device));
-        if !held && users.is_empty() {
+            .any(|(directory, device)| engine_device_on(directory).as_ref() == Some(device));
+        if !is_mounted && users.is_empty() {
             return;
         }
-        let who = if users.is_empty() {
-            "no process that could be ended: a file system mounted inside, a loop device or an export".to_owned()
+        let description = if users.is_empty() {
+            "a nested mount, a loop device or an export (there is no process to terminate)"
+                .to_owned()
         } else {
             fsrepl::node::holders::describe(users)
         };
         let text = format!(
-            "what the module replicates is still used by {who}: it is cut off, and gets errors from now on"
+            "a replicated directory is still in use by {description}; forcing the unmount, so further I/O on it fails"
         );
         self.status_store
             .note(&self.module, &text, "directory_cut_off");
-        // Told again, an engine waits for nobody.
+        // A second SIGTERM makes an engine stop waiting for the users of its mount.
         self.engine.terminate();
     }
 }
 
-/// Neither the system's first process, nor this one, nor an engine.
-fn may_be_ended(pid: u32, engines: &[u32]) -> bool {
+/// Returns true unless `pid` is init, this daemon or an engine.
+fn may_be_killed(pid: u32, engines: &[u32]) -> bool {
     pid != 1 && pid != std::process::id() && !engines.contains(&pid)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::session_of;
+    use super::combine_sessions;
 
     #[test]
-    fn sessions_of_several_directories_are_one_number() {
-        assert_eq!(session_of([7].into_iter()), 7);
+    fn sessions_combine_into_one_number() {
+        assert_eq!(combine_sessions([7].into_iter()), 7);
         assert_ne!(
-            session_of([1, 2].into_iter()),
-            session_of([2, 1].into_iter())
+            combine_sessions([1, 2].into_iter()),
+            combine_sessions([2, 1].into_iter())
         );
         assert_ne!(
-            session_of([1, 2].into_iter()),
-            session_of([1, 3].into_iter())
+            combine_sessions([1, 2].into_iter()),
+            combine_sessions([1, 3].into_iter())
         );
     }
 }

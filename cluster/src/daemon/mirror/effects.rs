@@ -1,11 +1,15 @@
-//! What the controller wants, done: one arm an effect, in its words. What comes of it goes back as inputs.
+//! Performs the controller's effects, with one match arm per effect. The results are fed back as
+//! inputs.
 
-use super::super::mailbox::{AddressOrder, Mail, QuorumNews};
-use super::{Asking, END_PRIMARY, END_SECONDARY, FORCE_WITNESS, Mirror};
+use super::super::mailbox::{AddressOperation, ModuleMessage, QuorumResponse};
+use super::{
+    Mirror, PRIMARY_EXIT_TIMEOUT, PendingPromotion, SECONDARY_EXIT_TIMEOUT,
+    WITNESS_OVERRIDE_TIMEOUT,
+};
 use crate::arbiter::PeerLoss;
-use crate::config::LostAddress;
-use crate::controller::{Effect, Input, Promotion, Purpose, Session};
-use crate::engine::{BeginSpec, RoleSpec};
+use crate::config::AddressLossPolicy;
+use crate::controller::{Effect, Input, Promotion, ScriptContext, Session};
+use crate::engine::{GenerationSpec, RoleSpec};
 use crate::failover::{Event, Phase};
 use crate::heartbeat::Presence;
 use crate::module::CallContext;
@@ -15,39 +19,44 @@ use crate::quorum::lease::LeaseMessage;
 use crate::quorum::witness::{Reply, WitnessRequest};
 use crate::replica::{Candidate, Generation};
 use fsrepl::node::api;
-use fsrepl::node::change::Change;
+use fsrepl::node::change::IdentityChange;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 use uuid::Uuid;
-use vip::manager::{OnLoss, Wanted};
+use vip::manager::{DesiredAddress, LossPolicy};
 
-impl From<Purpose> for CallContext {
-    fn from(purpose: Purpose) -> CallContext {
-        CallContext::new(purpose.state.word(), purpose.next.word(), purpose.action)
+impl From<ScriptContext> for CallContext {
+    fn from(context: ScriptContext) -> CallContext {
+        CallContext::new(
+            context.state.as_str(),
+            context.next.as_str(),
+            context.action,
+        )
     }
 }
 
 impl Mirror {
     pub(super) fn perform(&mut self, effect: Effect, inputs: &mut VecDeque<Input>) {
         match effect {
-            Effect::Tell(step, serves) => self.tell(&step, serves),
-            Effect::Follow(keeping) => {
+            Effect::PublishTransition(step, serves) => self.publish_transition(&step, serves),
+            Effect::StartSecondary(save_conflict_copy) => {
                 if self.disk.is_replica() {
                     self.stale.evict_on_secondary();
                     self.stale.refresh_unit_guard();
                 }
-                // What never was a replica is given up for the peer's: the operator named the good side.
-                let role = |mirror: &Mirror, place| RoleSpec::Secondary {
-                    discard: keeping || mirror.disk.may_discard(place),
+                // A directory that has never been a replica is replaced with the peer's, because
+                // the operator has chosen the initial copy.
+                let role = |mirror: &Mirror, index| RoleSpec::Secondary {
+                    discard: save_conflict_copy || mirror.disk.may_discard(index),
                 };
-                inputs.extend(self.start_engine(role).err().map(Mirror::not_started));
+                inputs.extend(self.start_engine(role).err().map(Mirror::start_failure));
             }
             Effect::Promote(promotion) => {
-                inputs.extend(self.promote(promotion).err().map(Mirror::not_started))
+                inputs.extend(self.promote(promotion).err().map(Mirror::start_failure))
             }
-            Effect::EndEngine => self
+            Effect::RequestEngineExit => self
                 .engine
                 .iter()
                 .for_each(|(_, engine)| engine.terminate()),
@@ -55,96 +64,114 @@ impl Mirror {
                 self.stop_engine();
                 inputs.push_back(Input::Stored(self.disk.stored()));
             }
-            Effect::Seal => self.seal(inputs),
+            Effect::Quiesce => self.quiesce(inputs),
             Effect::KillEngine => {
                 tracing::error!(
                     module = self.module.name,
-                    "the engine has failed and is ended"
+                    "the engine has failed; killing it"
                 );
                 self.engine.iter().for_each(|(_, engine)| engine.kill());
             }
             Effect::FenceEngine => self.fence_engine(),
-            Effect::Dial => self.dial(),
-            Effect::Ask(party, late) => self.ask(party, late, inputs),
-            Effect::StopAsking => self.asking = None,
-            Effect::GiveWay(next, answer) => {
+            Effect::ConnectNow => self.connect_now(),
+            Effect::RequestPromotion(candidate, is_late) => {
+                self.request_promotion(candidate, is_late, inputs)
+            }
+            Effect::CancelPromotionRequest => self.pending_promotion = None,
+            Effect::RecordConsent(next, response) => {
                 match self
                     .disk
                     .yield_to(next, self.engine.is_some(), self.app.is_running())
                 {
                     Ok(()) => {
-                        tracing::info!(module = self.module.name, %next, "gave way: the other node may go on without this one");
-                        inputs.extend([Input::Stored(self.disk.stored()), Input::GaveWay(answer)]);
+                        tracing::info!(module = self.module.name, %next, "consented to the peer continuing without this node");
+                        inputs.extend([
+                            Input::Stored(self.disk.stored()),
+                            Input::ConsentRecorded(response),
+                        ]);
                     }
                     Err(failure) => {
-                        tracing::warn!(module = self.module.name, %failure, "consent cannot be recorded, so it is not given")
+                        tracing::warn!(module = self.module.name, %failure, "failed to record consent, so it is not given")
                     }
                 }
             }
-            Effect::Answer(answer) => {
+            Effect::Respond(response) => {
                 tracing::info!(
                     module = self.module.name,
-                    ?answer,
-                    "the other node wants to go on without this one"
+                    ?response,
+                    "the peer requests consent to continue without this node"
                 );
-                // Whoever asked may have given up.
-                if let Some(asker) = self.answering.take() {
-                    let _ = asker.send(Some(answer));
+                // The requester may have timed out.
+                if let Some(reply) = self.consent_reply.take() {
+                    let _ = reply.send(Some(response));
                 }
             }
-            Effect::Record(change) => self.record(&change, inputs),
-            Effect::MoveRight(right, session, then) => {
-                match self.disk.record_right(
-                    right,
+            Effect::Record(change) => self.record_change(&change, inputs),
+            Effect::MoveLease(holder, session, follow_ups) => {
+                match self.disk.record_lease_holder(
+                    holder,
                     session,
                     self.engine.is_some(),
                     self.app.is_running(),
                 ) {
                     Ok(()) => {
                         inputs.push_back(Input::Stored(self.disk.stored()));
-                        then.into_iter()
+                        follow_ups
+                            .into_iter()
                             .for_each(|effect| self.perform(effect, inputs));
                     }
                     Err(failure) => {
-                        tracing::debug!(module = self.module.name, %failure, "a right was not recorded");
-                        inputs.push_back(Input::RightStays(session));
+                        tracing::debug!(module = self.module.name, %failure, "failed to record the failover lease");
+                        inputs.push_back(Input::LeaseMoveFailed(session));
                     }
                 }
                 self.guard();
             }
-            Effect::Overrule(generation) => self.overrule_witness(generation),
-            Effect::Say(session, word) => self.say(session, word),
-            Effect::AskQuorum => {
-                if let (Some(watch), Some(set)) = (self.node.watch(), self.disk.set()) {
-                    watch.ask(set, &self.mailbox);
+            Effect::OverrideWitness(generation) => self.override_witness(generation),
+            Effect::SendLeaseMessage(session, lease_message) => {
+                self.send_lease_message(session, lease_message)
+            }
+            Effect::QueryQuorum => {
+                if let (Some(poller), Some(set)) = (self.node.quorum_poller(), self.disk.set_id()) {
+                    poller.query_now(set, &self.mailbox);
                 }
             }
-            Effect::TellWitness(request) => self.tell_witness(request),
-            Effect::AddAddresses(purpose) => {
-                if let Err(why) = self.acquire(purpose.into()) {
+            Effect::SendToWitness(request) => self.send_to_witness(request),
+            Effect::AddAddresses(context) => {
+                if let Err(cause) = self.acquire_addresses(context.into()) {
                     self.status_store.note(
                         &self.module.name,
-                        &format!("the virtual address cannot be taken: {why}"),
+                        &format!("failed to add the virtual address: {cause}"),
                         "address_failed",
                     );
-                    inputs.push_back(Input::AddressesFailed(why));
+                    inputs.push_back(Input::AddressesFailed(cause));
                 }
             }
-            Effect::RemoveAddresses(purpose) => self.release_addresses(purpose.into()),
-            Effect::StartApplication(purpose) => match self.stale.before_start() {
-                Ok(()) => self.order(ApplicationRunner::start, purpose),
+            Effect::RemoveAddresses(context) => self.release_addresses(context.into()),
+            Effect::StartApplication(context) => match self.stale.before_start() {
+                Ok(()) => self.command_application(ApplicationRunner::start, context),
                 Err(reason) => inputs.push_back(Input::Event(Event::AppFailed(reason))),
             },
-            Effect::StopApplication(purpose) => self.order(ApplicationRunner::stop, purpose),
-            Effect::ForceApplication(purpose) => self.order(ApplicationRunner::force_stop, purpose),
-            Effect::KillApplication(purpose) => self.order(ApplicationRunner::kill, purpose),
+            Effect::StopApplication(context) => {
+                self.command_application(ApplicationRunner::stop, context)
+            }
+            Effect::ForceStopApplication(context) => {
+                self.command_application(ApplicationRunner::force_stop, context)
+            }
+            Effect::KillApplication(context) => {
+                self.command_application(ApplicationRunner::kill, context)
+            }
         }
     }
 
-    /// What was counted of its checks is forgotten.
-    fn order(&self, order: fn(&ApplicationRunner, CallContext), purpose: Purpose) {
-        self.checks.application(false);
-        order(&self.app, purpose.into());
+    /// Resets the application's checks and sends it a command.
+    fn command_application(
+        &self,
+        command: fn(&ApplicationRunner, CallContext),
+        context: ScriptContext,
+    ) {
+        self.checks.set_application_running(false);
+        command(&self.app, context.into());
     }
 
     fn promote(&mut self, promotion: Promotion) -> Result<(), String> {
@@ -156,7 +183,7 @@ impl Mirror {
         } = promotion;
         let generation = generation.unwrap_or_else(Uuid::new_v4);
         if accepted {
-            self.overrule_witness(generation);
+            self.override_witness(generation);
         }
         if fence {
             self.fence_peer()?;
@@ -180,16 +207,16 @@ impl Mirror {
         } else {
             self.stale.before_first_mount()?;
         }
-        self.start_engine(|mirror, place| {
+        self.start_engine(|mirror, index| {
             let mut superseded = superseded.clone();
             superseded.extend(
                 mirror
                     .disk
-                    .missed(place)
+                    .missed_generations(index)
                     .into_iter()
                     .filter(|missed| *missed != generation),
             );
-            RoleSpec::Primary(BeginSpec {
+            RoleSpec::Primary(GenerationSpec {
                 generation,
                 superseded,
                 accepted,
@@ -197,20 +224,24 @@ impl Mirror {
         })
     }
 
-    /// Ends the engine before this returns, and reads the disk.
+    /// Stops the engines, waits for them to exit, and rereads the replica from disk.
     pub(super) fn stop_engine(&mut self) {
         if let Some((_, engine)) = self.engine.take() {
             let primary = self.view.as_ref().is_some_and(|view| view.is_primary());
-            let patience = if primary { END_PRIMARY } else { END_SECONDARY };
-            match (engine.is_over(), primary) {
+            let timeout = if primary {
+                PRIMARY_EXIT_TIMEOUT
+            } else {
+                SECONDARY_EXIT_TIMEOUT
+            };
+            match (engine.has_exited(), primary) {
                 (true, _) => {}
-                (false, true) => self.leave_directories(&engine),
+                (false, true) => self.release_directories(&engine),
                 (false, false) => engine.terminate(),
             }
-            if !engine.wait(patience) {
+            if !engine.wait(timeout) {
                 tracing::warn!(
                     module = self.module.name,
-                    "the engine did not end in order and was killed"
+                    "the engine did not shut down in time and was killed"
                 );
             }
         }
@@ -218,20 +249,21 @@ impl Mirror {
         self.read_disk();
     }
 
-    /// A primary drains and leaves, which takes as long as it takes; a secondary is sealed before this returns.
-    fn seal(&mut self, inputs: &mut VecDeque<Input>) {
+    /// Quiesces the engines. A primary drains and unmounts asynchronously, without a time limit
+    /// here. A secondary has closed its session when this returns.
+    fn quiesce(&mut self, inputs: &mut VecDeque<Input>) {
         let Some((_, engine)) = &self.engine else {
             return;
         };
         if self.view.as_ref().is_some_and(|view| view.is_primary()) {
-            return self.leave_directories(engine);
+            return self.release_directories(engine);
         }
         // The directory is writable between the exit of this engine and the primary's mount.
         if self.disk.is_replica() {
             self.stale.evict_on_secondary();
         }
-        if let Err(why) = engine.call_all(&api::Request::Seal {}) {
-            tracing::warn!(module = self.module.name, %why, "the engine does not end its session: it is killed");
+        if let Err(cause) = engine.call_all(&api::Request::Quiesce {}) {
+            tracing::warn!(module = self.module.name, %cause, "the engine failed to close its session; killing it");
             engine.kill();
         }
         self.stop_engine();
@@ -242,38 +274,44 @@ impl Mirror {
         let Some((_, engine)) = &self.engine else {
             return;
         };
-        if let Err(why) = engine.call_all(&api::Request::Fence {}) {
-            tracing::warn!(module = self.module.name, %why, "the engine does not stop acknowledging: it is killed");
+        if let Err(cause) = engine.call_all(&api::Request::Fence {}) {
+            tracing::warn!(module = self.module.name, %cause, "the engine failed to stop acknowledging writes; killing it");
             engine.kill();
         }
     }
 
-    /// The intent is on disk before anybody hears of it.
-    fn ask(&mut self, mut party: Candidate, late: bool, inputs: &mut VecDeque<Input>) {
-        self.record(&Change::Intend(Uuid::new_v4()), inputs);
-        party.replica = self
+    /// Starts a promotion request in a separate thread. The intent is durable before any message is
+    /// sent.
+    fn request_promotion(
+        &mut self,
+        mut candidate: Candidate,
+        is_late: bool,
+        inputs: &mut VecDeque<Input>,
+    ) {
+        self.record_change(&IdentityChange::RecordIntent(Uuid::new_v4()), inputs);
+        candidate.replica = self
             .controller
             .machine()
             .view()
             .policy
-            .weigh(self.disk.replica());
-        let (Some(set), Some(next)) = (self.disk.set(), party.replica.intent) else {
-            let why = self
+            .adjust_for_comparison(self.disk.replica());
+        let (Some(set), Some(next)) = (self.disk.set_id(), candidate.replica.intent) else {
+            let cause = self
                 .disk
-                .fault
+                .read_error
                 .clone()
-                .unwrap_or_else(|| "there is no replica to lead with".into());
-            return inputs.push_back(Input::Event(Event::Refused(why)));
+                .unwrap_or_else(|| "there is no replica to promote".into());
+            return inputs.push_back(Input::Event(Event::Refused(cause)));
         };
-        self.counter += 1;
-        let (number, cancel) = (self.counter, Arc::new(AtomicBool::new(false)));
-        let lives = Arc::new(AtomicBool::new(
-            self.controller.machine().presence() == Presence::Heard,
+        self.last_id += 1;
+        let (id, cancel) = (self.last_id, Arc::new(AtomicBool::new(false)));
+        let peer_reachable = Arc::new(AtomicBool::new(
+            self.controller.machine().presence() == Presence::Reachable,
         ));
-        self.asking = Some(Asking {
-            number,
+        self.pending_promotion = Some(PendingPromotion {
+            id,
             cancel: cancel.clone(),
-            lives: lives.clone(),
+            peer_reachable: peer_reachable.clone(),
         });
         let (arbiter, mailbox) = (
             self.node
@@ -282,79 +320,84 @@ impl Mirror {
             self.mailbox.clone(),
         );
         let loss = PeerLoss {
-            is_late: late,
+            is_late,
             since_contact: self.controller.since_contact(self.node.now()),
         };
-        let asked = std::thread::Builder::new()
+        let spawned = std::thread::Builder::new()
             .name("ask".into())
             .spawn(move || {
                 use std::sync::atomic::Ordering::SeqCst;
-                let verdict =
-                    arbiter.decide(set, party, next, loss, &|| lives.load(SeqCst), &|| {
-                        cancel.load(SeqCst)
-                    });
-                let _ = mailbox.send(Mail::Asked(number, verdict));
+                let decision = arbiter.decide(
+                    set,
+                    candidate,
+                    next,
+                    loss,
+                    &|| peer_reachable.load(SeqCst),
+                    &|| cancel.load(SeqCst),
+                );
+                let _ = mailbox.send(ModuleMessage::PromotionDecided(id, decision));
             });
-        if let Err(why) = asked {
-            // No other history has won by that: it is asked again.
-            tracing::error!(module = self.module.name, %why, "nobody can be asked");
-            inputs.push_back(Input::Event(Event::HeldTooLong));
+        if let Err(cause) = spawned {
+            // This is not a refusal, so report a timeout, after which the request is repeated.
+            tracing::error!(module = self.module.name, %cause, "failed to start the thread for the promotion request");
+            inputs.push_back(Input::Event(Event::SuspendTimeout));
         }
     }
 
-    fn overrule_witness(&mut self, next: Generation) {
-        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set()) else {
+    fn override_witness(&mut self, next: Generation) {
+        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set_id()) else {
             return;
         };
-        let known = witness.ask(set, &WitnessRequest::Query, FORCE_WITNESS);
-        let version = match known {
+        let current = witness.send_request(set, &WitnessRequest::Query, WITNESS_OVERRIDE_TIMEOUT);
+        let version = match current {
             Ok(Reply::Known { record, .. }) => record.map_or(0, |record| record.version),
             Ok(_) => 0,
-            Err(why) => {
-                return tracing::warn!(%why, "the witness could not be told of the operator's decision");
+            Err(cause) => {
+                return tracing::warn!(%cause, "failed to send the operator's override to the witness");
             }
         };
         let force = WitnessRequest::Force {
             version,
-            by: self.node.me,
+            by: self.node.local_id,
             next,
         };
-        match witness.ask(set, &force, FORCE_WITNESS) {
-            Ok(reply) => tracing::info!(?reply, "the witness was overruled by the operator"),
-            Err(why) => {
-                tracing::warn!(%why, "the witness could not be told of the operator's decision")
+        match witness.send_request(set, &force, WITNESS_OVERRIDE_TIMEOUT) {
+            Ok(reply) => tracing::info!(?reply, "sent the operator's override to the witness"),
+            Err(cause) => {
+                tracing::warn!(%cause, "failed to send the operator's override to the witness")
             }
         }
     }
 
-    fn record(&mut self, change: &Change, inputs: &mut VecDeque<Input>) {
-        let engine_runs = self.engine.is_some();
-        let app_runs = if engine_runs {
+    fn record_change(&mut self, change: &IdentityChange, inputs: &mut VecDeque<Input>) {
+        let engine_running = self.engine.is_some();
+        let app_running = if engine_running {
             self.app.is_running()
         } else {
-            !self.application_is_gone()
+            !self.ensure_application_stopped()
         };
-        if let Err(failure) = self.disk.record(change, engine_runs, app_runs) {
-            tracing::error!(module = self.module.name, %failure, ?change, "a change of the replica could not be recorded");
+        if let Err(failure) = self.disk.record(change, engine_running, app_running) {
+            tracing::error!(module = self.module.name, %failure, ?change, "failed to record a change of the replica");
         }
         self.guard();
         inputs.push_back(Input::Stored(self.disk.stored()));
     }
 
-    /// What a dead engine left over the directory is taken off by that, so the application has to be gone before.
+    /// Rereads the replica from disk. This removes the mount left by a dead engine, so the
+    /// application must have exited first.
     pub(super) fn read_disk(&mut self) {
-        if self.application_is_gone() {
-            self.disk.read();
+        if self.ensure_application_stopped() {
+            self.disk.read_from_disk();
             self.guard();
         } else {
             tracing::error!(
                 module = self.module.name,
-                "the application does not end: what the replica is stays as it was seen last"
+                "the application has not exited; keeping the last known state of the replica"
             );
         }
     }
 
-    /// Covers the directory where nothing runs on it nor is about to.
+    /// Makes the directories read-only if no engine is running or about to start.
     pub(super) fn guard(&self) {
         if self.guarded
             && self.engine.is_none()
@@ -367,53 +410,59 @@ impl Mirror {
         }
     }
 
-    fn say(&self, (generation, session): Session, word: LeaseMessage) {
-        let message = Message::Word {
+    fn send_lease_message(&self, (generation, session): Session, lease_message: LeaseMessage) {
+        let message = Message::Lease {
             module: self.module.name.clone(),
             generation,
             session,
-            word,
+            message: lease_message,
         };
         self.node.outboxes.send(self.peer, message);
     }
 
-    /// Where nothing is to be changed, what the quorum said a moment ago is enough.
-    pub(super) fn watch_quorum(&mut self) {
-        let armed = self.controller.agreeing().armed() == Some(true);
-        let Some(set) = self.disk.set().filter(|_| armed) else {
+    /// Feeds the cached quorum response to the controller. A recent response is sufficient while
+    /// the lease is armed.
+    pub(super) fn poll_quorum(&mut self) {
+        let armed = self.controller.lease().is_armed() == Some(true);
+        let Some(set) = self.disk.set_id().filter(|_| armed) else {
             return;
         };
-        if let Some((answer, age)) = self
+        if let Some((response, age)) = self
             .node
-            .watch()
-            .and_then(|watch| watch.want(set, &self.mailbox))
+            .quorum_poller()
+            .and_then(|poller| poller.subscribe(set, &self.mailbox))
         {
-            self.drive(Input::Quorum(answer.into(), age));
+            self.process_input(Input::Quorum(response.into(), age));
         }
     }
 
-    fn tell_witness(&self, request: WitnessRequest) {
-        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set()) else {
+    fn send_to_witness(&self, request: WitnessRequest) {
+        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set_id()) else {
             return;
         };
-        let (mailbox, patience) = (self.mailbox.clone(), self.node.cluster.profile.witness_away);
-        self.node.outboxes.work(move || {
-            if let Ok(reply) = witness.ask(set, &request, patience) {
-                // What it has just recorded is true now, not when it was asked.
-                let _ = mailbox.send(Mail::Quorum(QuorumNews::Known(reply), Instant::now()));
+        let (mailbox, timeout) = (self.mailbox.clone(), self.node.cluster.profile.witness_away);
+        self.node.outboxes.spawn_job(move || {
+            if let Ok(reply) = witness.send_request(set, &request, timeout) {
+                // The reply reflects the record that was just written, so use the current time
+                // instead of the request time.
+                let _ = mailbox.send(ModuleMessage::Quorum(
+                    QuorumResponse::Witness(reply),
+                    Instant::now(),
+                ));
             }
         });
     }
 
-    /// The addresses that are on interfaces; scripts move the others.
-    pub(super) fn acquire(&self, context: CallContext) -> Result<(), String> {
-        self.scripted.wish(AddressOrder::Take, context);
-        let wanted: Vec<Wanted> = self
+    /// Acquires the virtual addresses. Those on interfaces are added here, and scripts move the
+    /// others.
+    pub(super) fn acquire_addresses(&self, context: CallContext) -> Result<(), String> {
+        self.scripted.request(AddressOperation::Add, context);
+        let wanted: Vec<DesiredAddress> = self
             .module
             .virtual_ips
             .iter()
             .filter(|address| address.script.is_none())
-            .map(wanted)
+            .map(desired_address)
             .collect();
         if wanted.is_empty() {
             return Ok(());
@@ -422,11 +471,11 @@ impl Mirror {
             .addresses
             .acquire(&self.module.name, &wanted)
             .map(drop)
-            .map_err(|why| why.to_string())
+            .map_err(|cause| cause.to_string())
     }
 
     pub(super) fn release_addresses(&self, context: CallContext) {
-        self.scripted.wish(AddressOrder::Give, context);
+        self.scripted.request(AddressOperation::Remove, context);
         if self
             .module
             .virtual_ips
@@ -435,25 +484,25 @@ impl Mirror {
         {
             return;
         }
-        if let Err(why) = self.node.addresses.release(&self.module.name) {
+        if let Err(cause) = self.node.addresses.release(&self.module.name) {
             self.status_store.note(
                 &self.module.name,
-                &format!("the virtual address cannot be given up: {why}"),
+                &format!("failed to remove the virtual address: {cause}"),
                 "address_failed",
             );
         }
     }
 }
 
-/// For the address manager.
-pub fn wanted(address: &crate::config::VirtualIp) -> Wanted {
-    Wanted {
+/// Converts a configured virtual IP for the address manager.
+pub fn desired_address(address: &crate::config::VirtualIp) -> DesiredAddress {
+    DesiredAddress {
         ip: address.address,
         prefix: address.prefix,
         interface: address.interface.clone(),
         on_loss: match address.on_loss {
-            LostAddress::Restore => OnLoss::Restore,
-            LostAddress::Failover => OnLoss::Fail,
+            AddressLossPolicy::Restore => LossPolicy::Restore,
+            AddressLossPolicy::Failover => LossPolicy::Fail,
         },
         reset_connections: address.reset_connections,
     }

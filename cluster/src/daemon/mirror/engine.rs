@@ -1,61 +1,69 @@
-//! The module's engines: starting them, finding those of an earlier daemon, and what they say.
+//! Starts the module's engines, reattaches to those of an earlier daemon, and handles their events.
 
-use super::super::mailbox::Mail;
-use super::{GONE, Mirror};
-use crate::controller::{Input, Report};
-use crate::daemon::node::runs_another;
-use crate::engine::{Ended, EngineSpec, Group, News, RoleSpec, SPEC_SCHEMA};
+use super::super::mailbox::ModuleMessage;
+use super::{APP_KILL_TIMEOUT, Mirror};
+use crate::controller::{EngineReport, Input};
+use crate::daemon::node::runs_different_binary;
+use crate::engine::{EngineExit, EngineGroup, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
 use crate::failover::Event;
 use crate::module::systemd::Systemd;
-use fsrepl::node::api::{Confirmed, Request, View};
+use fsrepl::node::api::{Confirmed, EngineView, Request};
 use fsrepl::report::{Cause, State};
 use std::time::{Duration, Instant};
 
 impl Mirror {
-    /// One for each directory; `role`: what the one at that place is. Why not, if not.
+    /// Starts one engine for each directory. `role` returns the role for the directory at the given
+    /// index.
     pub(super) fn start_engine(
         &mut self,
         role: impl Fn(&Mirror, usize) -> RoleSpec,
     ) -> Result<(), String> {
-        if !self.application_is_gone() {
-            return Err("what ran on its directory does not end".into());
+        if !self.ensure_application_stopped() {
+            return Err("the application that used its directory has not exited".into());
         }
         let specs: Vec<EngineSpec> = (0..self.module.replicate.len())
-            .map(|place| self.spec(place, role(self, place)))
+            .map(|index| self.build_spec(index, role(self, index)))
             .collect();
-        let (number, news) = self.news_of_next();
-        let engine = Group::start(&self.node.home, &specs, self.directory_names(), news)
+        let (id, on_event) = self.next_event_handler();
+        let engine = EngineGroup::start(&self.node.paths, &specs, self.directory_names(), on_event)
             .map_err(|failure| failure.to_string())?;
         self.engine_outdated = false;
-        self.has_engines(engine.pids());
-        self.engine = Some((number, engine));
+        self.register_engine_pids(engine.pids());
+        self.engine = Some((id, engine));
         self.view = None;
         Ok(())
     }
 
-    fn news_of_next(&mut self) -> (u64, impl Fn(News) + Send + Sync + 'static) {
-        self.counter += 1;
-        let (number, mailbox) = (self.counter, self.mailbox.clone());
-        (number, move |news| {
-            drop(mailbox.send(Mail::Engine(number, news)))
+    fn next_event_handler(&mut self) -> (u64, impl Fn(ProcessEvent) + Send + Sync + 'static) {
+        self.last_id += 1;
+        let (id, mailbox) = (self.last_id, self.mailbox.clone());
+        (id, move |event| {
+            drop(mailbox.send(ModuleMessage::Engine(id, event)))
         })
     }
 
-    /// They live on when the daemon's unit is stopped or started anew.
-    fn has_engines(&self, pids: Vec<u32>) {
+    /// Records the engines' PIDs and moves them to their own systemd scope, so that they survive a
+    /// stop or restart of the daemon's unit.
+    fn register_engine_pids(&self, pids: Vec<u32>) {
         self.engine_pids.lock().clone_from(&pids);
         let (Some(systemd), name) = (Systemd::detect(), self.module.name.clone()) else {
             return;
         };
-        let moved = move || {
-            systemd.move_out(&name, &pids).unwrap_or_else(|why| {
-                tracing::debug!(module = name, why, "engines stay in the daemon's unit")
-            })
+        let move_to_scope = move || {
+            systemd
+                .move_engines_to_scope(&name, &pids)
+                .unwrap_or_else(|cause| {
+                    tracing::debug!(
+                        module = name,
+                        cause,
+                        "failed to move the engines out of the daemon's unit"
+                    )
+                })
         };
-        // Nothing depends on it.
+        // The move is best effort.
         let _ = std::thread::Builder::new()
             .name("move-out".into())
-            .spawn(moved);
+            .spawn(move_to_scope);
     }
 
     fn directory_names(&self) -> Vec<String> {
@@ -66,19 +74,19 @@ impl Mirror {
             .collect()
     }
 
-    fn spec(&self, place: usize, role: RoleSpec) -> EngineSpec {
+    fn build_spec(&self, index: usize, role: RoleSpec) -> EngineSpec {
         let (node, module) = (&self.node, &self.module);
-        let replicate = &module.replicate[place];
+        let replicate = &module.replicate[index];
         EngineSpec {
             schema: SPEC_SCHEMA,
             module: module.name.clone(),
-            engines: module.engines(),
-            place,
+            engines: module.engine_names(),
+            index,
             write_order: module.replicate.len() > 1,
             cluster: node.cluster.name.clone(),
-            me: node.me,
-            me_serial: node.cluster.serial_of(node.me),
-            me_name: node.cluster.name_of(node.me).to_owned(),
+            me: node.local_id,
+            me_serial: node.cluster.serial_of(node.local_id),
+            me_name: node.cluster.name_of(node.local_id).to_owned(),
             peer: self.peer,
             peer_name: node.cluster.name_of(self.peer).to_owned(),
             peer_addresses: node.addresses_of(self.peer, |_| true),
@@ -94,170 +102,184 @@ impl Mirror {
             low_latency: module.low_latency,
             transport: module.transport,
             idmap: module.idmap,
-            // The module's, shared by its directories; 0 would be no limit.
+            // The module's limit is divided among its directories. The minimum is 1, because 0
+            // means unlimited.
             resync_max_rate: module
                 .resync_max_rate
                 .map(|rate| (rate / module.replicate.len() as u64).max(1)),
-            // Kept states of several directories would be of different moments.
+            // Snapshots of several directories would not be from the same point in time.
             keep_budget: if module.replicate.len() > 1 {
                 Some(0)
             } else {
-                module.keep_budget
+                module.snapshot_budget
             },
             role,
         }
     }
 
-    /// Engines that live since before the quorum of now have to ask it as well.
-    fn tell_quorum(&self) {
+    /// Writes the current quorum to the specifications, for engines that started before it changed.
+    fn update_engine_quorum(&self) {
         let fence = self.node.cluster.arbitrating_fence();
-        for engine in self.module.engines() {
+        for engine in self.module.engine_names() {
             match self
                 .node
-                .home
-                .tell_quorum(&engine, &self.node.quorum(), fence)
+                .paths
+                .update_quorum(&engine, &self.node.quorum(), fence)
             {
-                Err(why) if why.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(engine, %why, "if it runs, it asks the quorum that it was started with until the next swap");
+                Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => {
+                    tracing::warn!(engine, %cause, "failed to update the engine's quorum; if it is running, it uses the previous one until the next switchover");
                 }
                 _ => {}
             }
         }
     }
 
-    /// What lives from the time of an earlier daemon is taken as it is; else the replica is read.
-    pub(super) fn begin(&mut self) {
-        self.tell_quorum();
-        let (number, news) = self.news_of_next();
-        let Some((engine, view)) = Group::find(
-            &self.node.home,
-            &self.module.engines(),
+    /// Reattaches to the engines and the application that an earlier daemon started. If there are
+    /// none, reads the replica from disk.
+    pub(super) fn reattach(&mut self) {
+        self.update_engine_quorum();
+        let (id, on_event) = self.next_event_handler();
+        let Some((engine, view)) = EngineGroup::find(
+            &self.node.paths,
+            &self.module.engine_names(),
             self.directory_names(),
-            news,
+            on_event,
         ) else {
-            return self.drop_found();
+            return self.stop_leftovers();
         };
-        self.engine_outdated = engine.pids().into_iter().any(runs_another);
-        self.has_engines(engine.pids());
-        self.engine = Some((number, engine));
+        self.engine_outdated = engine.pids().into_iter().any(runs_different_binary);
+        self.register_engine_pids(engine.pids());
+        self.engine = Some((id, engine));
         self.view = Some(view.clone());
-        if view.over {
-            // What an earlier daemon had ended is no use to this one.
-            return self.drop_found();
+        if view.is_retired {
+            // The engines were already shutting down, so they cannot be reused.
+            return self.stop_leftovers();
         }
-        self.disk.see(&view);
-        self.drive(Input::Stored(self.disk.stored()));
-        let application = view.is_primary() && view.serving && self.app.adopt();
-        if application {
+        self.disk.update_from_view(&view);
+        self.process_input(Input::Stored(self.disk.stored()));
+        let app_running = view.is_primary() && view.serving && self.app.adopt();
+        if app_running {
             self.stale.adopt();
         }
-        self.drive(Input::Found(report(&view), application));
-        if self.controller.addressed()
-            && let Err(why) = self.acquire(self.controller.purpose().into())
+        self.process_input(Input::FoundRunning(to_engine_report(&view), app_running));
+        if self.controller.wants_addresses()
+            && let Err(cause) = self.acquire_addresses(self.controller.script_context().into())
         {
-            tracing::error!(module = self.module.name, %why, "the virtual address cannot be taken");
+            tracing::error!(module = self.module.name, %cause, "failed to add the virtual address");
         }
-        self.checks.application(application);
+        self.checks.set_application_running(app_running);
         self.track_verify(view.verifying);
     }
 
     fn track_verify(&mut self, is_verifying: bool) {
         if self.controller.machine().view().is_verifying != is_verifying {
-            self.feed(Event::Verifying(is_verifying));
+            self.process_event(Event::Verifying(is_verifying));
         }
     }
 
-    /// An application without an engine that serves is of no use to anybody: it goes, with what there is of an engine.
-    fn drop_found(&mut self) {
+    /// Kills an application that has no serving engine, releases the addresses and stops any
+    /// remaining engine.
+    fn stop_leftovers(&mut self) {
         if self.app.adopt() {
-            self.app.kill(self.controller.purpose().into());
+            self.app.kill(self.controller.script_context().into());
         }
-        self.release_addresses(self.controller.purpose().into());
+        self.release_addresses(self.controller.script_context().into());
         self.stop_engine();
-        self.drive(Input::Stored(self.disk.stored()));
+        self.process_input(Input::Stored(self.disk.stored()));
     }
 
-    /// Without its engine an application must not run: it would find the bare directory beneath the mount, and what it writes
-    /// there would be acknowledged and lost. Kills it, and waits a little. True: nothing of it runs.
-    pub(super) fn application_is_gone(&mut self) -> bool {
+    /// Kills the application if no engine is running, and waits briefly. Returns false if it is
+    /// still running without an engine.
+    ///
+    /// Without its engine, the application would reach the backing directory, where its writes
+    /// would succeed without being replicated and later be lost.
+    pub(super) fn ensure_application_stopped(&mut self) -> bool {
         if self.engine.is_some() || !self.app.is_running() {
             return true;
         }
-        self.app.kill(self.controller.purpose().into());
-        let until = Instant::now() + GONE;
-        while self.app.is_running() && Instant::now() < until {
+        self.app.kill(self.controller.script_context().into());
+        let deadline = Instant::now() + APP_KILL_TIMEOUT;
+        while self.app.is_running() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(2));
         }
         !self.app.is_running()
     }
 
-    pub(super) fn news(&mut self, number: u64, news: News) {
+    pub(super) fn event(&mut self, id: u64, event: ProcessEvent) {
         if self
             .engine
             .as_ref()
-            .is_none_or(|(current, _)| *current != number)
+            .is_none_or(|(current, _)| *current != id)
         {
             return;
         }
-        match news {
-            News::View(view) => {
-                if self.disk.see(&view) {
-                    self.drive(Input::Stored(self.disk.stored()));
+        match event {
+            ProcessEvent::Status(view) => {
+                if self.disk.update_from_view(&view) {
+                    self.process_input(Input::Stored(self.disk.stored()));
                 }
-                let report = report(&view);
-                let known = self.view.take().map_or_else(Vec::new, |view| view.told);
-                for told in view.told.iter().filter(|told| !known.contains(told)) {
+                let report = to_engine_report(&view);
+                let seen_notices = self.view.take().map_or_else(Vec::new, |view| view.notices);
+                for notice in view
+                    .notices
+                    .iter()
+                    .filter(|notice| !seen_notices.contains(notice))
+                {
                     self.status_store
-                        .note(&self.module.name, &told.text, &told.code);
+                        .note(&self.module.name, &notice.text, &notice.code);
                 }
                 let is_verifying = view.verifying;
                 self.view = Some(*view);
-                self.drive(Input::Engine(report));
+                self.process_input(Input::Engine(report));
                 self.track_verify(is_verifying);
             }
-            News::Ended(ended) => {
+            ProcessEvent::Exited(exit) => {
                 (self.engine, self.view) = (None, None);
                 self.read_disk();
-                self.drive(Input::Stored(self.disk.stored()));
-                self.drive(Input::EngineEnded(match ended {
-                    Ended::Clean => None,
-                    Ended::Failed(cause, why) => Some((cause, why)),
+                self.process_input(Input::Stored(self.disk.stored()));
+                self.process_input(Input::EngineExited(match exit {
+                    EngineExit::Clean => None,
+                    EngineExit::Failed(cause, reason) => Some((cause, reason)),
                 }));
             }
         }
     }
 
-    /// The other node's engine has come up to follow: this one need not wait for its next attempt to connect.
-    pub(super) fn dial(&self) {
-        let (run, engines) = (self.node.home.run.clone(), self.module.engines());
-        self.node.outboxes.work(move || {
+    /// Makes the engines connect immediately, because the peer's engine has just started as
+    /// secondary.
+    pub(super) fn connect_now(&self) {
+        let (run, engines) = (self.node.paths.run.clone(), self.module.engine_names());
+        self.node.outboxes.spawn_job(move || {
             for engine in engines {
-                if let Err(why) = crate::engine::call::<Confirmed>(&run, &engine, &Request::Dial {})
+                if let Err(cause) = crate::engine::call::<Confirmed>(&run, &engine, &Request::ConnectNow {})
                 {
-                    tracing::debug!(engine, %why, "the engine connects in its own time");
+                    tracing::debug!(engine, %cause, "failed to request an immediate connection; the engine will retry by itself");
                 }
             }
         });
     }
 
-    /// As if it had been started and had died.
-    pub(super) fn not_started(why: String) -> Input {
-        Input::EngineEnded(Some((Cause::Failed, why)))
+    /// Returns the input for an engine that failed to start, which is treated as an exit.
+    pub(super) fn start_failure(cause: String) -> Input {
+        Input::EngineExited(Some((Cause::Failed, cause)))
     }
 }
 
-/// As the controller wants to know it.
-fn report(view: &View) -> Report {
-    Report {
+/// Converts an engine's status for the controller.
+fn to_engine_report(view: &EngineView) -> EngineReport {
+    EngineReport {
         primary: view.is_primary(),
         serving: view.serving,
         session: view.session,
         in_sync: view.in_sync,
         alone: view.state == State::Alone,
-        holding: view.holding.as_ref().map(|holding| holding.reason.clone()),
-        ending: view.ending(),
-        refused: view.follow_refused(),
-        left: !view.is_primary() && view.reason_code == "primary_left",
+        suspend_reason: view
+            .suspension
+            .as_ref()
+            .map(|holding| holding.reason.clone()),
+        exit_cause: view.exit_cause(),
+        refused: view.has_refused_primary(),
+        primary_stopped_cleanly: !view.is_primary() && view.reason_code == "primary_left",
         reason: view.reason.clone(),
     }
 }

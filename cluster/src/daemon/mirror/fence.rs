@@ -44,10 +44,10 @@ impl Mirror {
         let is_suspended = self
             .view
             .as_ref()
-            .is_some_and(|view| view.holding.is_some());
-        let is_waiting = is_suspended || self.asking.is_some();
+            .is_some_and(|view| view.suspension.is_some());
+        let is_waiting = is_suspended || self.pending_promotion.is_some();
         let now = self.node.now();
-        // Going alone counts as a contact, so the start of the wait has to be remembered.
+        // Entering degraded mode counts as a contact, so the start of the wait must be remembered.
         let latest = now.saturating_sub(self.controller.since_contact(now));
         let contact = self.fence_contact.unwrap_or(latest);
         let awaited = std::mem::replace(&mut self.fence_contact, is_waiting.then_some(contact));
@@ -55,7 +55,9 @@ impl Mirror {
             return;
         };
         match fencer.status(now.saturating_sub(contact)) {
-            Some(FenceStatus::Failed(err)) if is_waiting => self.feed(Event::FenceFailed(err)),
+            Some(FenceStatus::Failed(err)) if is_waiting => {
+                self.process_event(Event::FenceFailed(err))
+            }
             Some(FenceStatus::Fenced) if !is_waiting => self.log_fenced(),
             _ => {}
         }

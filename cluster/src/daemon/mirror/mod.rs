@@ -1,49 +1,51 @@
-//! One mirror module on this node: its thread tells the controller what happens, and does what it says.
+//! The thread of one mirror module. It feeds events to the controller and performs the resulting
+//! effects.
 //!
-//! The thread owns everything here. It blocks only for what must be over before anything else may happen (a session that
-//! ends, a record on the disk, an address that goes away), and for no longer than the bounds below.
+//! The thread owns all state in this module. It blocks only on steps that must complete before
+//! anything else may happen (closing a session, writing a record, removing an address), and only up
+//! to the timeouts below.
 //!
-//! ```text
-//! mail.rs      what happens                   effects.rs  what the controller wants, done
-//! engine.rs    the engines' processes         data.rs     what the replica is, and who still uses it
-//! scripted.rs  addresses that scripts move
-//! stale.rs     instances that predate the mount
-//! ```
+//! - `messages` handles incoming messages.
+//! - `effects` performs the controller's effects.
+//! - `engine` manages the engine processes.
+//! - `data` reads and updates the replica's state, and stops processes that block an unmount.
+//! - `scripted` handles addresses that are moved by scripts.
+//! - `stale` handles application instances that predate the mount.
 
 mod data;
 mod effects;
 mod engine;
 mod fence;
-mod mail;
+mod messages;
 mod scripted;
 mod stale;
 
-pub use data::Disk;
+pub use data::LocalReplica;
 
-use super::mailbox::Mail;
+use super::mailbox::ModuleMessage;
 use super::node::{Node, state_event};
 use super::parts;
 use super::status_store::StatusStore;
 use crate::NodeId;
-use crate::api::status::{CanFailOver, Service, Standing};
+use crate::api::status::{CanFailOver, ModuleState, Service};
 use crate::config::Module;
-use crate::config::load::folder_digest;
-use crate::controller::{Agreeing, Controller, Input};
-use crate::daemon::mailbox::{Snapshot, checks_shown};
+use crate::config::load::module_digest;
+use crate::controller::{Controller, Input, LeaseState};
+use crate::daemon::mailbox::{ModuleSnapshot, check_statuses};
 use crate::daemon::quorum_poller::QuorumPoller;
-use crate::engine::Group;
-use crate::failover::{Culprit, Event, Machine, Phase, Policy, Readiness, State, Step};
+use crate::engine::EngineGroup;
+use crate::failover::{Event, FailedComponent, Machine, Phase, Policy, Readiness, State, Step};
 use crate::fencer::Fencer;
 use crate::heartbeat::Presence;
 use crate::module::application::ApplicationRunner;
-use crate::module::checks::{Alike, CheckLines, Checks};
-use crate::net::beats::Beats;
-use crate::quorum::Answer;
+use crate::module::checks::{Checks, DriftCheck, DriftValues};
+use crate::net::heartbeats::HeartbeatService;
+use crate::quorum::ConsentResponse;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
-use fsrepl::node::api::{RESYNC_BLOCKED, View};
+use fsrepl::node::api::{EngineView, RESYNC_BLOCKED};
 use fsrepl::node::options::Ack;
 use parking_lot::Mutex;
-use scripted::Scripted;
+use scripted::ScriptedAddresses;
 use serde_json::json;
 use stale::StaleGuard;
 use std::collections::VecDeque;
@@ -52,103 +54,107 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-/// The question that is out.
-struct Asking {
-    number: u64,
+/// A promotion request in flight. Dropping it cancels the request.
+struct PendingPromotion {
+    id: u64,
     cancel: Arc<AtomicBool>,
-    /// The other node's heartbeats are heard.
-    lives: Arc<AtomicBool>,
+    /// True while the peer's heartbeats arrive.
+    peer_reachable: Arc<AtomicBool>,
 }
 
-impl Drop for Asking {
+impl Drop for PendingPromotion {
     fn drop(&mut self) {
         self.cancel.store(true, SeqCst);
     }
 }
 
-/// The module.
+/// The state of a mirror module's thread.
 pub struct Mirror {
     node: Arc<Node>,
     module: Arc<Module>,
     peer: NodeId,
     status_store: Arc<StatusStore>,
-    mailbox: Sender<Mail>,
+    mailbox: Sender<ModuleMessage>,
     controller: Controller,
-    disk: Disk,
-    engine: Option<(u64, Group)>,
-    /// For those that kill who holds the directories.
+    disk: LocalReplica,
+    engine: Option<(u64, EngineGroup)>,
+    /// The engines' PIDs, which are spared when the users of the directories are killed.
     engine_pids: Arc<Mutex<Vec<u32>>>,
-    /// They run another program than this daemon.
+    /// True if the engines run a different executable than this daemon.
     engine_outdated: bool,
-    view: Option<View>,
-    counter: u64,
-    asking: Option<Asking>,
+    view: Option<EngineView>,
+    last_id: u64,
+    pending_promotion: Option<PendingPromotion>,
     /// `None` unless fencing takes the place of a quorum.
     fencer: Option<Arc<Fencer>>,
     /// The last contact with the peer, while a request may depend on fencing.
     fence_contact: Option<crate::Moment>,
-    /// Whoever waits for the answer to the peer's question.
-    answering: Option<Sender<Option<Answer>>>,
-    configuration: Configuration,
+    /// The channel for the response to the peer's consent request.
+    consent_reply: Option<Sender<Option<ConsentResponse>>>,
+    configuration: ConfigComparison,
     app: ApplicationRunner,
     checks: Checks,
     checks_on: bool,
-    /// The same service as its clients have it, looked at while the other node serves.
-    reach: Checks,
-    follows: bool,
-    _alike: Option<Alike>,
-    alike: CheckLines,
-    scripted: Scripted,
+    /// Checks that probe the service from a client's perspective while the peer is serving.
+    client_checks: Checks,
+    peer_is_serving: bool,
+    _drift_check: Option<DriftCheck>,
+    drift_values: DriftValues,
+    scripted: ScriptedAddresses,
     stale: StaleGuard,
-    /// The directory is covered while nothing runs on it.
+    /// True if the directory is protected by a read-only mount while the module is not running.
     guarded: bool,
-    /// A module that this one depends on and that does not serve.
-    missing: Option<String>,
-    shown: Option<(Phase, &'static str, String)>,
+    /// A dependency of this module that is not serving.
+    missing_dependency: Option<String>,
+    last_published: Option<(Phase, &'static str, String)>,
 }
 
 impl Mirror {
-    /// Stopped, until it is told otherwise.
+    /// Creates the module in the stopped state.
     pub fn new(
         node: &Arc<Node>,
         module: &Arc<Module>,
-        mailbox: Sender<Mail>,
+        mailbox: Sender<ModuleMessage>,
     ) -> std::io::Result<Mirror> {
         let peer = module
             .nodes
             .iter()
             .copied()
-            .find(|&id| id != node.me)
-            .unwrap_or(node.me);
+            .find(|&id| id != node.local_id)
+            .unwrap_or(node.local_id);
         let machine = Machine::new(
-            node.me,
+            node.local_id,
             node.cluster.name_of(peer),
-            policy(node, module),
+            build_policy(node, module),
             node.now(),
         );
         let engine_pids: Arc<Mutex<Vec<u32>>> = Arc::default();
         let app = ApplicationRunner::new(
-            parts::application(node, module, engine_pids.clone()),
-            parts::app_report(&mailbox),
+            parts::application_spec(node, module, engine_pids.clone()),
+            parts::application_sink(&mailbox),
         )?;
         let checks = Checks::start(
             module.checks.clone(),
-            parts::checks(node, module),
-            parts::check_report(&mailbox),
+            parts::check_context(node, module),
+            parts::check_sink(&mailbox),
         )?;
-        let reach = Checks::start(
-            parts::from_outside(module),
-            parts::checks(node, module),
-            parts::check_report(&mailbox),
+        let client_checks = Checks::start(
+            parts::client_view_checks(module),
+            parts::check_context(node, module),
+            parts::check_sink(&mailbox),
         )?;
-        let tell = mailbox.clone();
-        let alike = |script| {
-            Alike::start(script, parts::checks(node, module), move |lines| {
-                drop(tell.send(Mail::Alike(lines)))
+        let drift_sender = mailbox.clone();
+        let start_drift_check = |script| {
+            DriftCheck::start(script, parts::check_context(node, module), move |lines| {
+                drop(drift_sender.send(ModuleMessage::Drift(lines)))
             })
         };
-        let _alike = module.alike.as_deref().map(alike).transpose()?;
-        let scripted = Scripted::start(node, module, &mailbox)?;
+        let _drift_check = module
+            .drift_check
+            .as_deref()
+            .map(start_drift_check)
+            .transpose()?;
+        let scripted = ScriptedAddresses::start(node, module, &mailbox)?;
         Ok(Mirror {
             node: node.clone(),
             module: module.clone(),
@@ -157,52 +163,59 @@ impl Mirror {
             mailbox,
             controller: Controller::new(
                 machine,
-                node.me,
+                node.local_id,
                 peer,
-                node.beats.get().map_or(0, Beats::epoch),
+                node.heartbeats.get().map_or(0, HeartbeatService::epoch),
             ),
-            disk: Disk::new(node, module),
+            disk: LocalReplica::new(node, module),
             engine: None,
             engine_pids,
             engine_outdated: false,
             view: None,
-            counter: 0,
-            asking: None,
+            last_id: 0,
+            pending_promotion: None,
             fencer: node.cluster.arbitrating_fence().map(|fence| {
                 let peer = (peer, node.cluster.name_of(peer));
-                Fencer::new(fence.clone(), &node.home.run, &module.name, node.me, peer)
+                Fencer::new(
+                    fence.clone(),
+                    &node.paths.run,
+                    &module.name,
+                    node.local_id,
+                    peer,
+                )
             }),
             fence_contact: None,
-            answering: None,
-            configuration: Configuration::default(),
+            consent_reply: None,
+            configuration: ConfigComparison::default(),
             app,
             checks,
             checks_on: true,
-            reach,
-            follows: false,
-            _alike,
-            alike: CheckLines::new(),
+            client_checks,
+            peer_is_serving: false,
+            _drift_check,
+            drift_values: DriftValues::new(),
             scripted,
             stale: StaleGuard::new(node, module),
             guarded: node.status_store.desired(&module.name).guard,
-            missing: None,
-            shown: None,
+            missing_dependency: None,
+            last_published: None,
         })
     }
 
-    /// The thread's work, until the daemon ends. The engine and the application stay.
-    pub fn run(mut self, mailbox: &Receiver<Mail>) {
-        self.begin();
-        fsrepl::sys::patient(TICK / 10);
-        let mut due = Instant::now() + self.pause();
+    /// Runs the module until the daemon stops. The engine and the application keep running.
+    pub fn run(mut self, mailbox: &Receiver<ModuleMessage>) {
+        self.reattach();
+        fsrepl::sys::set_timer_slack(TICK / 10);
+        let mut due = Instant::now() + self.tick_interval();
         loop {
             match mailbox.recv_deadline(due) {
-                Ok(Mail::End) | Err(RecvTimeoutError::Disconnected) => return,
-                Ok(mail) => {
-                    let known = self.knows(&mail);
-                    self.open(mail);
-                    // Of a hundred modules one has changed, and all hear of the peer.
-                    if known && self.controller.agreeing().rests() && Instant::now() < due {
+                Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
+                Ok(message) => {
+                    let is_duplicate = self.is_duplicate_message(&message);
+                    self.handle_message(message);
+                    // A change in one of the peer's modules resends the state of all. Skip the
+                    // unchanged ones.
+                    if is_duplicate && self.controller.lease().is_idle() && Instant::now() < due {
                         continue;
                     }
                 }
@@ -210,34 +223,38 @@ impl Mirror {
             }
             self.tick();
             self.publish();
-            due = Instant::now() + self.pause();
+            due = Instant::now() + self.tick_interval();
         }
     }
 
-    /// What is told again and again, and is as it was.
-    fn knows(&self, mail: &Mail) -> bool {
-        match mail {
-            Mail::Peer(facts) => self.controller.machine().view().peer.as_ref() == Some(&**facts),
+    /// Returns true if the message only repeats the peer's known state.
+    fn is_duplicate_message(&self, message: &ModuleMessage) -> bool {
+        match message {
+            ModuleMessage::Peer(advertised) => {
+                self.controller.machine().view().peer.as_ref() == Some(&**advertised)
+            }
             _ => false,
         }
     }
 
-    /// What waits for time looks often; what is at rest is woken by what happens.
-    fn pause(&self) -> std::time::Duration {
-        if !self.controller.rests() {
+    /// Returns the time until the next tick. It is short while a timer is pending. An idle module
+    /// is woken by messages.
+    fn tick_interval(&self) -> std::time::Duration {
+        if !self.controller.is_idle() {
             return TICK;
         }
         match self.node.quorum().kind() {
-            crate::quorum::QuorumKind::None => REST.1,
-            _ => (self.node.cluster.profile.witness_pulse * 2).clamp(REST.0, REST.1),
+            crate::quorum::QuorumKind::None => IDLE_TICK.1,
+            _ => (self.node.cluster.profile.witness_poll_interval * 2)
+                .clamp(IDLE_TICK.0, IDLE_TICK.1),
         }
     }
 
     fn tick(&mut self) {
         self.compare_configuration();
-        self.watch_quorum();
+        self.poll_quorum();
         self.watch_fence();
-        self.drive(Input::Tick);
+        self.process_input(Input::Tick);
         self.guard_units();
     }
 
@@ -252,8 +269,9 @@ impl Mirror {
         // understudy; a replica that cannot be read keeps the drop-ins that it has.
     }
 
-    /// Tells the controller, does what it says, and tells it what comes of that.
-    fn drive(&mut self, input: Input) {
+    /// Feeds an input to the controller and performs its effects, including any inputs that result
+    /// from them.
+    fn process_input(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             for effect in self.controller.handle(self.node.now(), input) {
@@ -262,28 +280,28 @@ impl Mirror {
         }
     }
 
-    fn feed(&mut self, event: Event) {
-        self.drive(Input::Event(event));
+    fn process_event(&mut self, event: Event) {
+        self.process_input(Input::Event(event));
     }
 
-    /// What the operator reads.
-    fn tell(&mut self, step: &Step, serves: bool) {
-        // Clients are sent elsewhere before anything is stopped.
+    /// Logs and publishes a transition, unless it repeats the previous one.
+    fn publish_transition(&mut self, step: &Step, serves: bool) {
+        // Fail the health check first, so that clients are redirected before anything is stopped.
         if !serves {
             self.status_store.withdraw(&self.module.name);
         }
         if step.reason_code == "restart" {
-            self.status_store.restarted(&self.module.name);
+            self.status_store.count_restart(&self.module.name);
         }
-        let now = (step.to, step.reason_code, step.reason.clone());
-        if self.shown.as_ref() == Some(&now) {
+        let current = (step.to, step.reason_code, step.reason.clone());
+        if self.last_published.as_ref() == Some(&current) {
             return;
         }
-        self.shown = Some(now);
-        self.node.tell_step(
+        self.last_published = Some(current);
+        self.node.log_transition(
             &self.module.name,
             state_event(
-                step.state.word(),
+                step.state.as_str(),
                 &step.reason,
                 step.reason_code,
                 step.consequence(),
@@ -298,19 +316,19 @@ impl Mirror {
             .peer
             .as_ref()
             .is_some_and(|peer| matches!(peer.state, State::Prim | State::Alone));
-        let follows = serves && machine.phase() == Phase::Second;
-        if follows != self.follows {
-            self.follows = follows;
-            self.reach.application(follows);
+        let peer_is_serving = serves && machine.phase() == Phase::Second;
+        if peer_is_serving != self.peer_is_serving {
+            self.peer_is_serving = peer_is_serving;
+            self.client_checks.set_application_running(peer_is_serving);
         }
         let unreached = self
-            .reach
+            .client_checks
             .status()
             .into_iter()
             .filter(|check| check.ok == Some(false))
             .map(|check| check.output)
             .collect();
-        let mut snapshot = snapshot(
+        let mut snapshot = build_snapshot(
             &self.controller,
             &self.module,
             &self.disk,
@@ -318,36 +336,39 @@ impl Mirror {
             &self.checks,
         );
         if let Some(service) = &mut snapshot.service {
-            service.whole = self.controller.whole();
+            service.had_all_acked_writes = self.controller.has_all_acked_writes();
         }
         snapshot.engine_outdated = self.engine.is_some() && self.engine_outdated;
         snapshot.unreached = unreached;
-        if let Some(why) = self
+        if let Some(cause) = self
             .node
-            .watch()
-            .filter(|_| follows)
-            .and_then(QuorumPoller::trouble)
+            .quorum_poller()
+            .filter(|_| peer_is_serving)
+            .and_then(QuorumPoller::failure_reason)
         {
-            let asked = self.node.quorum().words();
+            let quorum_name = self.node.quorum().description();
             snapshot.can_fail_over = CanFailOver::no(
-                &format!("it cannot ask {asked}: {why}"),
-                CanFailOver::CANNOT_ASK,
+                &format!("it cannot query {quorum_name}: {cause}"),
+                CanFailOver::CANNOT_REQUEST,
             );
         }
-        snapshot.addressed = self.controller.addressed();
+        snapshot.addressed = self.controller.wants_addresses();
         snapshot.checks_on = self.checks_on;
-        snapshot.alike = self.alike.clone();
-        self.node
-            .publish(&self.module.name, snapshot, Some(machine.facts()));
+        snapshot.drift_values = self.drift_values.clone();
+        self.node.publish(
+            &self.module.name,
+            snapshot,
+            Some(machine.advertised_state()),
+        );
     }
 }
 
-/// What the machine is told of the configuration.
-pub fn policy(node: &Node, module: &Module) -> Policy {
+/// Builds the failover policy from the configuration.
+pub fn build_policy(node: &Node, module: &Module) -> Policy {
     let kind = node.quorum().kind();
     let mut policy = Policy::new(kind, node.cluster.profile);
     policy.arbitrates_by_fencing = node.cluster.arbitrating_fence().is_some();
-    policy.lags = module.ack == Ack::Async;
+    policy.is_async = module.ack == Ack::Async;
     policy.preferred = module.preferred;
     policy.failback = module.failback;
     policy.start_after_power_cut = module.start_after_power_cut;
@@ -360,48 +381,55 @@ pub fn policy(node: &Node, module: &Module) -> Policy {
     policy
 }
 
-/// Between looks while something waits for time.
+/// The tick interval while a timer is pending.
 pub const TICK: Duration = Duration::from_millis(50);
-/// Between looks while nothing does, at least and at most: everything that happens wakes the thread. Within that, at every second pulse of the quorum.
-pub const REST: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(2));
-/// For an engine that holds no writes any more: it has a session to end and a file system to leave.
-pub const END_SECONDARY: Duration = Duration::from_secs(8);
-/// For an engine whose application is gone: who still holds its directory is cut off afterwards.
-pub const END_PRIMARY: Duration = Duration::from_secs(5);
-/// Between looks who still uses a directory that is being left, at first and at most.
-pub const LOOK: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
-/// Who was asked to leave a directory is killed after this: enough for a shell to write its history.
-pub const ASKED: Duration = Duration::from_secs(1);
-/// What then still keeps an engine from leaving is cut off, so that a handover never waits longer for a bystander.
-pub const CUT_OFF: Duration = Duration::from_secs(2);
-/// For an application whose engine died: SIGKILL, and a look whether anything is left.
-pub const GONE: Duration = Duration::from_secs(2);
-/// For the witness, where an operator overrules it.
-pub const FORCE_WITNESS: Duration = Duration::from_secs(3);
-/// Things that wait for the module's thread.
-pub const INPUTS: usize = 4096;
+/// The minimum and maximum tick interval of an idle module, whose thread is woken by every event.
+/// Within these limits, it is twice the quorum's poll interval.
+pub const IDLE_TICK: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(2));
+/// The time allowed for a secondary's engine to exit. It has no pending writes, but must close its
+/// session and release its file system.
+pub const SECONDARY_EXIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// The time allowed for a primary's engine to exit after the application has stopped. Remaining
+/// users of the directory are then cut off.
+pub const PRIMARY_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The initial and maximum interval between scans for processes that block an unmount.
+pub const HOLDER_SCAN_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(10), Duration::from_millis(100));
+/// The time between SIGTERM and SIGKILL for a process that blocks an unmount. It lets a shell save
+/// its history.
+pub const HOLDER_KILL_DELAY: Duration = Duration::from_secs(1);
+/// The time after which the remaining users of a directory are cut off, so that an unrelated
+/// process cannot delay a switchover further.
+pub const FORCED_UNMOUNT_DELAY: Duration = Duration::from_secs(2);
+/// The time allowed for an application to exit after SIGKILL when its engine has died.
+pub const APP_KILL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for each request to the witness when an operator overrides its record.
+pub const WITNESS_OVERRIDE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The capacity of the module's message queue.
+pub const MAILBOX_CAPACITY: usize = 4096;
 
-/// How long a put-back is waited for: it writes back what a resync had changed by then.
-pub const PUT_BACK: Duration = Duration::from_secs(3600);
+/// The timeout for restoring the pre-resync snapshot, which rewrites everything that the resync had
+/// changed.
+pub const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-fn snapshot(
+fn build_snapshot(
     controller: &Controller,
     module: &Module,
-    disk: &Disk,
-    view: Option<&View>,
+    disk: &LocalReplica,
+    view: Option<&EngineView>,
     checks: &Checks,
-) -> Snapshot {
+) -> ModuleSnapshot {
     let machine = controller.machine();
     let phase = machine.phase();
     let (reason, code) = machine.reason();
     let state = phase.state(machine.view().in_sync);
-    // A directory that never was a replica lacks nothing.
+    // A directory that has never been a replica has no data state.
     let data = disk.is_replica().then(|| disk.replica().data);
     let serves = matches!(phase, Phase::Alone | Phase::Prim);
     let blocked = view.and_then(|view| view.resync_blocked.as_deref());
     let (reason, code) = blocked.map_or((reason, code), |reason| (reason, RESYNC_BLOCKED));
-    let here = Standing {
-        state: state.word().into(),
+    let module_state = ModuleState {
+        state: state.as_str().into(),
         readiness: phase.readiness(),
         reason: reason.into(),
         reason_code: code.into(),
@@ -409,7 +437,7 @@ fn snapshot(
         data: Some(json!(data).as_str().unwrap_or_default().into()),
         generation: disk.replica().current,
         phase: format!("{phase:?}"),
-        trouble: machine.view().trouble.clone(),
+        trouble: machine.view().last_failure.clone(),
         session: Some(machine.view().replication),
         transport: view.and_then(|view| view.transport.clone()),
         congestion: view.and_then(|view| view.congestion),
@@ -418,125 +446,136 @@ fn snapshot(
             .filter(|count| *count > 0),
         service: serves.then(Service::default),
         engine_version: view.map_or_else(String::new, |view| view.program_version.clone()),
-        ..Standing::default()
+        ..ModuleState::default()
     };
-    let shown = Snapshot {
-        here,
+    let status = ModuleSnapshot {
+        here: module_state,
         kind: "mirror".into(),
         serves,
         resync: view.and_then(|view| view.resync.clone()),
         directories: view.map_or_else(Vec::new, |view| view.directories.clone()),
-        kept: view.map_or_else(|| disk.kept().to_vec(), |view| view.kept.clone()),
-        can_fail_over: can_fail_over(machine, controller.agreeing()),
+        kept: view.map_or_else(|| disk.conflict_copies().to_vec(), |view| view.kept.clone()),
+        can_fail_over: can_fail_over(machine, controller.lease()),
         failover_on: machine.view().policy.failover,
         checks_on: true,
         checks: if module.checks.is_empty() {
             Vec::new()
         } else {
-            checks_shown(checks)
+            check_statuses(checks)
         },
         config: module.digest.clone(),
-        ..Snapshot::default()
+        ..ModuleSnapshot::default()
     };
-    explained(shown, machine)
+    add_last_failure(status, machine)
 }
 
-/// A state that looks well and is not, or that only follows from what went wrong, is shown with that.
-fn explained(mut shown: Snapshot, machine: &Machine) -> Snapshot {
-    let Some(trouble) = shown.trouble.clone() else {
-        return shown;
+/// Adds the last failure to a status that would otherwise look healthy or show only its
+/// consequence.
+fn add_last_failure(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnapshot {
+    let Some(failure) = status.trouble.clone() else {
+        return status;
     };
     match machine.phase() {
-        Phase::Second if machine.view().exhausted() => {
-            shown.readiness = Readiness::NotReady;
-            shown.reason = format!(
-                "has everything, but the application failed too often here: {}",
-                trouble.why
+        Phase::Second if machine.view().is_exhausted() => {
+            status.readiness = Readiness::NotReady;
+            status.reason = format!(
+                "in sync, but the application failed too often on this node: {}",
+                failure.reason
             );
-            shown.reason_code = "exhausted".into();
+            status.reason_code = "exhausted".into();
         }
         Phase::Waiting | Phase::Joining
-            if trouble.of == Culprit::Copy && !shown.reason.contains(&trouble.why) =>
+            if failure.component == FailedComponent::Copy
+                && !status.reason.contains(&failure.reason) =>
         {
-            shown.reason = format!("{}; before: {}", shown.reason, trouble.why);
+            status.reason = format!("{}; last error: {}", status.reason, failure.reason);
         }
         _ => {}
     }
-    shown
+    status
 }
 
-fn can_fail_over(machine: &Machine, agreeing: &Agreeing) -> CanFailOver {
+fn can_fail_over(machine: &Machine, lease: &LeaseState) -> CanFailOver {
     let view = machine.view();
     let no = CanFailOver::no;
     match machine.phase().state(view.in_sync) {
-        State::Prim | State::Second if view.policy.lags && !view.policy.failover => no(
-            "the secondary may lack the last changes (ack = async): an operator decides",
+        State::Prim | State::Second if view.policy.is_async && !view.policy.failover => no(
+            "the secondary may lack the latest changes (ack = async), so failover is manual",
             "may_lag",
         ),
         State::Prim if !view.policy.failover => no("automatic failover is off", "failover_off"),
-        State::Prim if view.presence != Presence::Heard => {
-            no("the other node is not heard", "peer_lost")
+        State::Prim if view.presence != Presence::Reachable => {
+            no("the peer is unreachable", "peer_lost")
         }
-        State::Prim if view.peer_ready() && view.peer_stale => no(
-            "the secondary would run the module with another configuration",
+        State::Prim if view.is_peer_ready() && view.peer_config_differs => no(
+            "the secondary has a different configuration for this module",
             "other_configuration",
         ),
-        State::Prim if !view.peer_ready() => {
+        State::Prim if !view.is_peer_ready() => {
             no("the secondary is not ready", "secondary_not_ready")
         }
-        State::Prim if agreeing.armed() == Some(false) && agreeing.waits_for_peer() => {
-            no("both nodes have yet to agree on that", "agreeing")
-        }
-        State::Prim if agreeing.armed() == Some(false) => no(
-            "the quorum does not answer: until it does, the primary survives and the secondary may not be promoted",
+        State::Prim if lease.is_armed() == Some(false) && lease.is_waiting_for_peer() => no(
+            "the nodes are still negotiating the failover lease",
+            "agreeing",
+        ),
+        State::Prim if lease.is_armed() == Some(false) => no(
+            "the quorum is unreachable: until it returns, the primary can continue but the secondary cannot be promoted",
             "quorum_away",
         ),
-        State::Prim => CanFailOver::yes("the secondary has everything", "in_sync"),
+        State::Prim => CanFailOver::yes("the secondary is in sync", "in_sync"),
         State::Second if machine.phase() == Phase::Second => {
-            CanFailOver::yes("this node has everything", "in_sync")
+            CanFailOver::yes("this node is in sync", "in_sync")
         }
-        State::Second => no("this node does not have everything yet", "resync"),
-        State::Alone => no("there is no secondary that has everything", "alone"),
-        _ => no("the module does not serve here", "not_serving"),
+        State::Second => no("this node is not in sync yet", "resync"),
+        State::Alone => no("there is no in-sync secondary", "alone"),
+        _ => no("the module is not serving on this node", "not_serving"),
     }
 }
 
-/// While both run different files, this node's are read again after this: somebody may be about to push them.
-const AGAIN: Duration = Duration::from_secs(2);
+/// The interval at which the local configuration files are reread while the nodes' configurations
+/// differ, because a push may be in progress.
+const CONFIG_REREAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What was compared last.
+/// The result of the last configuration comparison.
 #[derive(Default)]
-struct Configuration {
-    /// Digest of the files here, and when they were read.
+struct ConfigComparison {
+    /// The time at which the local files were last read, and their digest.
     files: Option<(Instant, Option<String>)>,
     stale: bool,
 }
 
-/// Files are changed on one node, pushed, and taken in on one after the other. Whoever runs what this node runs, or what its
-/// files say by now, may have the module; `there` is not known of an older daemon.
-fn is_stale(there: Option<&str>, here: &str, files: Option<&str>) -> bool {
-    there.is_some_and(|there| there != here && Some(there) != files)
+/// Returns true if the peer would run the module with an unexpected configuration.
+///
+/// Files are edited on one node, pushed, and then reloaded on one node after the other. The peer
+/// may therefore match either the configuration that this node runs (`running`) or its current
+/// files (`files`). `peer` is `None` if the peer's daemon is too old to report it.
+fn is_stale(peer: Option<&str>, running: &str, files: Option<&str>) -> bool {
+    peer.is_some_and(|peer| peer != running && Some(peer) != files)
 }
 
 impl Mirror {
-    /// Planned moves wait for the same configuration. A dead primary's application is taken over with any.
+    /// Compares the nodes' configurations. A switchover waits until they match, but a failover
+    /// proceeds regardless.
     fn compare_configuration(&mut self) {
-        let there = self.status_store.config_of(self.peer, &self.module.name);
-        let differs = is_stale(there.as_deref(), &self.module.digest, None);
-        let known = &mut self.configuration;
+        let peer_digest = self.status_store.config_of(self.peer, &self.module.name);
+        let differs = is_stale(peer_digest.as_deref(), &self.module.digest, None);
+        let comparison = &mut self.configuration;
         if !differs {
-            known.files = None;
-        } else if known
+            comparison.files = None;
+        } else if comparison
             .files
             .as_ref()
-            .is_none_or(|(at, _)| at.elapsed() >= AGAIN)
+            .is_none_or(|(at, _)| at.elapsed() >= CONFIG_REREAD_INTERVAL)
         {
-            known.files = Some((Instant::now(), folder_digest(&self.module.folder).ok()));
+            comparison.files = Some((Instant::now(), module_digest(&self.module.dir).ok()));
         }
-        let files = known.files.as_ref().and_then(|(_, files)| files.as_deref());
-        let stale = is_stale(there.as_deref(), &self.module.digest, files);
-        if std::mem::replace(&mut known.stale, stale) != stale {
-            self.feed(Event::PeerStale(stale));
+        let files = comparison
+            .files
+            .as_ref()
+            .and_then(|(_, files)| files.as_deref());
+        let stale = is_stale(peer_digest.as_deref(), &self.module.digest, files);
+        if std::mem::replace(&mut comparison.stale, stale) != stale {
+            self.process_event(Event::PeerStale(stale));
         }
     }
 }
@@ -545,25 +584,26 @@ impl Mirror {
 mod tests {
     use super::is_stale;
 
-    /// Pushed to both, taken in on the primary only: a swap ran the old files and failed four times.
+    /// Regression test: the files were pushed to both nodes but reloaded only on the primary. A
+    /// switchover then ran the old files and failed four times.
     #[test]
-    fn who_would_run_other_files_is_stale() {
+    fn peer_with_unexpected_configuration_is_stale() {
         assert!(is_stale(Some("old"), "new", Some("new")));
         assert!(
             !is_stale(Some("new"), "old", Some("new")),
-            "the secondary has them first: the swap takes them in here as well"
+            "the secondary reloaded first, and the switchover reloads this node too"
         );
         assert!(
             !is_stale(Some("old"), "old", Some("new")),
-            "taken in nowhere yet"
+            "neither node has reloaded yet"
         );
         assert!(
             is_stale(Some("own"), "old", Some("old")),
-            "edited there only"
+            "the files were edited only on the peer"
         );
         assert!(
             !is_stale(None, "old", Some("old")),
-            "an older daemon does not say"
+            "an older daemon reports no digest"
         );
     }
 }

@@ -1,45 +1,48 @@
-//! Addresses that scripts of the module move: a cloud's route, an elastic address, a name server's entry. Such a script may
-//! take many seconds, so a thread of its own calls it, and what the module wants last is all that counts.
+//! Virtual addresses that a module's script moves, such as a cloud route, an elastic IP or a DNS
+//! record.
+//!
+//! Such a script may take many seconds, so it runs on a separate thread, and only the most recent
+//! request is executed.
 
 use crate::config::{AddressScript, Module, VirtualIp};
-use crate::daemon::mailbox::{AddressOrder, Mail};
+use crate::daemon::mailbox::{AddressOperation, ModuleMessage};
 use crate::daemon::node::Node;
 use crate::daemon::parts;
-use crate::module::process::Plan;
+use crate::module::process::CommandSpec;
 use crate::module::{CallContext, Environment};
 use crossbeam::channel::Sender;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
 
 #[derive(Default)]
-struct DesiredAddress {
-    wish: Option<(AddressOrder, CallContext)>,
-    over: bool,
+struct RequestState {
+    pending: Option<(AddressOperation, CallContext)>,
+    is_stopped: bool,
 }
 
 #[derive(Default)]
 struct ScriptsShared {
-    wanted: Mutex<DesiredAddress>,
-    news: Condvar,
+    state: Mutex<RequestState>,
+    wakeup: Condvar,
 }
 
-/// The module's addresses of that kind. Dropping it lets the script that runs come to its end.
-pub(super) struct Scripted(Option<Arc<ScriptsShared>>);
+/// The script-managed addresses of a module. Dropping it lets a running script finish.
+pub(super) struct ScriptedAddresses(Option<Arc<ScriptsShared>>);
 
-impl Scripted {
-    /// A thread is there only for a module that has such addresses.
+impl ScriptedAddresses {
+    /// Starts the worker thread, if the module has any script-managed addresses.
     pub(super) fn start(
         node: &Node,
         module: &Module,
-        inputs: &Sender<Mail>,
-    ) -> std::io::Result<Scripted> {
+        inputs: &Sender<ModuleMessage>,
+    ) -> std::io::Result<ScriptedAddresses> {
         let addresses: Vec<(VirtualIp, AddressScript)> = module
             .virtual_ips
             .iter()
             .filter_map(|ip| Some((ip.clone(), ip.script.clone()?)))
             .collect();
         if addresses.is_empty() {
-            return Ok(Scripted(None));
+            return Ok(ScriptedAddresses(None));
         }
         let shared = Arc::new(ScriptsShared::default());
         let worker = Worker {
@@ -51,23 +54,23 @@ impl Scripted {
         std::thread::Builder::new()
             .name("addresses".to_owned())
             .spawn(move || worker.run())?;
-        Ok(Scripted(Some(shared)))
+        Ok(ScriptedAddresses(Some(shared)))
     }
 
-    /// Asks for it; what was asked before and has not begun is forgotten.
-    pub(super) fn wish(&self, wish: AddressOrder, context: CallContext) {
+    /// Requests an action, replacing any earlier request that has not started yet.
+    pub(super) fn request(&self, action: AddressOperation, context: CallContext) {
         if let Some(shared) = &self.0 {
-            shared.wanted.lock().wish = Some((wish, context));
-            shared.news.notify_one();
+            shared.state.lock().pending = Some((action, context));
+            shared.wakeup.notify_one();
         }
     }
 }
 
-impl Drop for Scripted {
+impl Drop for ScriptedAddresses {
     fn drop(&mut self) {
         if let Some(shared) = &self.0 {
-            shared.wanted.lock().over = true;
-            shared.news.notify_one();
+            shared.state.lock().is_stopped = true;
+            shared.wakeup.notify_one();
         }
     }
 }
@@ -76,37 +79,39 @@ struct Worker {
     shared: Arc<ScriptsShared>,
     addresses: Vec<(VirtualIp, AddressScript)>,
     environment: Environment,
-    inputs: Sender<Mail>,
+    inputs: Sender<ModuleMessage>,
 }
 
 impl Worker {
     fn run(self) {
-        while let Some((wish, context)) = self.next() {
+        while let Some((action, context)) = self.next() {
             for (address, script) in &self.addresses {
-                if let Err(why) = self.call(wish, &context, address, script) {
-                    // The module's thread is gone when the daemon ends.
-                    let _ = self.inputs.send(Mail::AddressScript(wish, why));
+                if let Err(err) = self.run_script(action, &context, address, script) {
+                    // The module's thread is gone if the daemon is exiting.
+                    let _ = self
+                        .inputs
+                        .send(ModuleMessage::AddressScriptFailed(action, err));
                 }
             }
         }
     }
 
-    fn next(&self) -> Option<(AddressOrder, CallContext)> {
-        let mut wanted = self.shared.wanted.lock();
+    fn next(&self) -> Option<(AddressOperation, CallContext)> {
+        let mut state = self.shared.state.lock();
         loop {
-            if let Some(wish) = wanted.wish.take() {
-                return Some(wish);
+            if let Some(action) = state.pending.take() {
+                return Some(action);
             }
-            if wanted.over {
+            if state.is_stopped {
                 return None;
             }
-            self.shared.news.wait(&mut wanted);
+            self.shared.wakeup.wait(&mut state);
         }
     }
 
-    fn call(
+    fn run_script(
         &self,
-        wish: AddressOrder,
+        action: AddressOperation,
         context: &CallContext,
         address: &VirtualIp,
         script: &AddressScript,
@@ -116,20 +121,23 @@ impl Worker {
         environment.push(("UNDERSTUDY_VIRTUAL_IP".to_owned(), text.clone()));
         let command = vec![
             script.file.clone().into_os_string(),
-            wish.word().into(),
+            action.as_str().into(),
             text.into(),
         ];
-        let folder = script
+        let dir = script
             .file
             .parent()
             .map(Into::into)
             .unwrap_or_else(|| "/".into());
-        let plan = Plan {
+        let spec = CommandSpec {
             command,
             environment,
-            folder,
+            working_dir: dir,
         };
-        plan.must(&format!("{} {}", plan.name(), wish.word()), script.timeout)
+        spec.run_checked(
+            &format!("{} {}", spec.name(), action.as_str()),
+            script.timeout,
+        )
     }
 }
 
@@ -145,10 +153,10 @@ mod tests {
     ) -> (
         tempfile::TempDir,
         Worker,
-        crossbeam::channel::Receiver<Mail>,
+        crossbeam::channel::Receiver<ModuleMessage>,
     ) {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("move");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("move");
         std::fs::write(&file, script).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o755)).unwrap();
         let address = VirtualIp {
@@ -156,14 +164,14 @@ mod tests {
             address: "192.0.2.7".parse().unwrap(),
             prefix: 32,
             interface: None,
-            on_loss: crate::config::LostAddress::Restore,
+            on_loss: crate::config::AddressLossPolicy::Restore,
             reset_connections: true,
             script: Some(AddressScript {
                 file: file.clone(),
                 timeout,
             }),
         };
-        let (inputs, told) = crossbeam::channel::bounded(8);
+        let (inputs, messages) = crossbeam::channel::bounded(8);
         let environment = Environment {
             module: "pg".into(),
             node: "n1".into(),
@@ -171,58 +179,58 @@ mod tests {
         };
         let addresses = vec![(address, AddressScript { file, timeout })];
         (
-            folder,
+            dir,
             Worker {
                 shared: Arc::default(),
                 addresses,
                 environment,
                 inputs,
             },
-            told,
+            messages,
         )
     }
 
     #[test]
-    fn the_last_wish_counts_and_the_script_is_told_everything() {
+    fn only_the_latest_request_runs_with_full_environment() {
         let long = Duration::from_secs(60);
-        let (folder, worker, told) = worker(
+        let (dir, worker, messages) = worker(
             "#!/bin/sh\necho \"$1 $2 $UNDERSTUDY_VIRTUAL_IP $UNDERSTUDY_NODE $UNDERSTUDY_ACTION\" >> said\n",
             long,
         );
-        let scripted = Scripted(Some(worker.shared.clone()));
-        scripted.wish(
-            AddressOrder::Take,
+        let scripted = ScriptedAddresses(Some(worker.shared.clone()));
+        scripted.request(
+            AddressOperation::Add,
             CallContext::new("WAIT", "ALONE", "start"),
         );
-        scripted.wish(
-            AddressOrder::Give,
+        scripted.request(
+            AddressOperation::Remove,
             CallContext::new("ALONE", "WAIT", "swap"),
         );
         drop(scripted);
         worker.run();
         assert_eq!(
-            std::fs::read_to_string(folder.path().join("said")).unwrap(),
+            std::fs::read_to_string(dir.path().join("said")).unwrap(),
             "remove 192.0.2.7/32 192.0.2.7/32 n1 swap\n"
         );
-        assert!(told.is_empty());
+        assert!(messages.is_empty());
     }
 
     #[test]
-    fn what_fails_or_hangs_is_told() {
-        for (script, limit, words) in [
+    fn script_failure_and_timeout_are_reported() {
+        for (script, limit, expected) in [
             ("exec false", Duration::from_secs(60), "move add"),
-            ("exec sleep 600", Duration::from_millis(50), "took longer"),
+            ("exec sleep 600", Duration::from_millis(50), "timed out"),
         ] {
-            let (_folder, worker, told) = worker(&format!("#!/bin/sh\n{script}\n"), limit);
-            let scripted = Scripted(Some(worker.shared.clone()));
-            scripted.wish(AddressOrder::Take, CallContext::default());
+            let (_dir, worker, messages) = worker(&format!("#!/bin/sh\n{script}\n"), limit);
+            let scripted = ScriptedAddresses(Some(worker.shared.clone()));
+            scripted.request(AddressOperation::Add, CallContext::default());
             drop(scripted);
             worker.run();
-            match told.try_recv().unwrap() {
-                Mail::AddressScript(AddressOrder::Take, why) => {
-                    assert!(why.contains(words), "{why}")
+            match messages.try_recv().unwrap() {
+                ModuleMessage::AddressScriptFailed(AddressOperation::Add, err) => {
+                    assert!(err.contains(expected), "{err}")
                 }
-                _ => panic!("something else is told"),
+                _ => panic!("unexpected message"),
             }
         }
     }

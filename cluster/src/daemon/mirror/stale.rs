@@ -32,23 +32,23 @@ pub(super) struct StaleGuard {
     /// nothing if the count has changed since it was spawned.
     revision: Arc<Mutex<u64>>,
     evicted_at: Option<Instant>,
-    /// Whatever runs now was started after the current mount.
+    /// True if every running instance was started after the current mount.
     is_mount_verified: bool,
 }
 
 impl StaleGuard {
     pub(super) fn new(node: &Arc<Node>, module: &Arc<Module>) -> StaleGuard {
-        let (config, home) = (&node.config, &node.home);
+        let (config, paths) = (&node.config, &node.paths);
         StaleGuard {
             module: module.clone(),
             status_store: node.status_store.clone(),
             inspector: module.application.clone().map(|application| Inspector {
                 application,
                 checks: module.checks.clone(),
-                setup: parts::checks(node, module),
+                context: parts::check_context(node, module),
             }),
-            drop_ins: DropIns::of_node(config, &home.state, &home.run),
-            is_system_node: is_system_node(config, &home.state, &home.run),
+            drop_ins: DropIns::of_node(config, &paths.state, &paths.run),
+            is_system_node: is_system_node(config, &paths.state, &paths.run),
             guards_units: None,
             revision: Arc::default(),
             evicted_at: None,
@@ -96,14 +96,14 @@ impl StaleGuard {
         let found = inspector.inspect().map_err(|err| err.to_string())?;
         if found.is_running() {
             return Err(format!(
-                "the directories are in use by the application ({found}); stop it first, a service \
-                 with `systemctl disable --now` on both nodes"
+                "the directories are in use by the application ({found}); stop it first (for a service, run `systemctl disable --now` on both nodes)"
             ));
         }
         Ok(())
     }
 
-    /// Evicts whatever started while the directories were being mounted. An error fails the start.
+    /// Evicts any instance that started while the directories were being mounted. An error fails
+    /// the start.
     pub(super) fn before_start(&mut self) -> Result<(), String> {
         if !self.is_mount_verified {
             self.evict().map_err(|err| err.to_string())?;
@@ -172,7 +172,7 @@ impl StaleGuard {
         let (current, status_store) = (self.revision.clone(), self.status_store.clone());
         let install = move || {
             if let Err(err) = install(&inspector, &drop_ins, &current, revision) {
-                log_drop_in_failure(&status_store, &inspector.setup.environment.module, &err);
+                log_drop_in_failure(&status_store, &inspector.context.environment.module, &err);
             }
         };
         let thread = std::thread::Builder::new().name("unit-guard".into());
@@ -195,7 +195,7 @@ fn install(
 ) -> Result<(), String> {
     let found = inspector.inspect().map_err(|err| err.to_string())?;
     let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
-    let environment = &inspector.setup.environment;
+    let environment = &inspector.context.environment;
     let changed = {
         let current = current.lock();
         *current == revision

@@ -1,218 +1,247 @@
-//! Orders to modules.
+//! Operator commands for modules.
 
-use super::super::mailbox::{Mail, Refusal};
-use super::super::node::{Handle, Node};
+use super::super::mailbox::{ModuleMessage, Refusal};
+use super::super::node::{ModuleHandle, Node};
 use super::super::status_store::DesiredState;
-use super::{first, refused, usage};
+use super::{first_start, refused, usage};
 use crate::NodeId;
-use crate::api::{ConsoleLink, Follows, Missed, Order, Ordered, Owners, Request, SCHEMA, Stopped};
+use crate::api::{
+    ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
+    SCHEMA, ShutdownResponse,
+};
 use crate::config::ModuleKind;
 use crate::daemon::operator;
 use crate::failover::{Accept, Command};
-use crate::verdict::chain::{chain, last_time};
-use crate::verdict::snapshot::promotion_note;
+use crate::health::preview::{describe_last_outage, predict_steps};
+use crate::health::snapshot::promotion_note;
 use crossbeam::channel::bounded;
-use fsrepl::node::api::PutBack;
+use fsrepl::node::api::RestoreResponse;
 use fsrepl::node::control;
 use fsrepl::report::{Failure, FailureKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A module's thread may be ending a session when it is asked.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for a module's thread, which may be closing a session when the command arrives.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// To leave the directories and to tell the other nodes, when the machine goes down and the applications have stopped.
-const LEAVING: Duration = Duration::from_secs(60);
+/// The time allowed at shutdown for releasing the directories and notifying the other nodes, after
+/// the applications have stopped.
+const SHUTDOWN_MARGIN: Duration = Duration::from_secs(60);
 
-/// Where an order goes.
+/// The nodes that receive a command.
 enum Target {
     All,
     One(NodeId),
 }
 
-/// Finds the nodes that an order concerns, and gives it to them.
-pub fn everywhere(node: &Arc<Node>, request: &Request, order: &Order) -> Result<Ordered, Failure> {
-    let handle = operator::handle(node, &order.module)?;
+/// Determines the nodes that a command affects and sends it to them.
+pub fn route_command(
+    node: &Arc<Node>,
+    request: &Request,
+    args: &ModuleCommand,
+) -> Result<CommandResponse, Failure> {
+    let handle = operator::find_module(node, &args.module)?;
     let module = &handle.module.name;
-    let what = || format!("cannot {} {module}", request.verb());
-    let named = order
+    let operation = || format!("cannot {} {module}", request.verb());
+    let named = args
         .node
         .as_deref()
-        .map(|name| operator::node_named(node, name))
+        .map(|name| operator::find_node(node, name))
         .transpose()?;
     if let Some(id) = named.filter(|id| !handle.module.nodes.contains(id)) {
         return Err(usage(
-            what(),
-            format!("it does not run on {}", node.cluster.name_of(id)),
-            "name one of its nodes",
+            operation(),
+            format!("it is not configured on {}", node.cluster.name_of(id)),
+            "specify one of its nodes",
         ));
     }
     let target = match (request, named) {
         (_, Some(id)) => Target::One(id),
-        (Request::Promote(_), None) => Target::One(node.me),
-        (Request::Restart(_) | Request::Swap(_), None) => match operator::leader(node, module) {
-            Some(id) => Target::One(id),
-            None => {
-                return Err(refused(
-                    what(),
-                    "it serves on no node",
-                    "see `understudy status`",
-                ));
+        (Request::Promote(_), None) => Target::One(node.local_id),
+        (Request::Restart(_) | Request::Swap(_), None) => {
+            match operator::find_primary(node, module) {
+                Some(id) => Target::One(id),
+                None => {
+                    return Err(refused(
+                        operation(),
+                        "it is not running on any node",
+                        "see `understudy status`",
+                    ));
+                }
             }
-        },
+        }
         (Request::Drain(_), None) => {
-            return Err(usage(what(), "no node is named", "name one with --node"));
+            return Err(usage(
+                operation(),
+                "no node was specified",
+                "specify one with --node",
+            ));
         }
         _ => Target::All,
     };
-    let mut answer = match target {
-        Target::One(id) if order.accept == Some(Accept::First) => {
-            first::must_be_good(node, &handle, id, order.replace.as_deref())?;
-            let mut answer = Ordered {
+    let mut response = match target {
+        Target::One(id) if args.accept == Some(Accept::First) => {
+            first_start::validate_source(node, &handle, id, args.replace.as_deref())?;
+            let mut response = CommandResponse {
                 schema: SCHEMA,
-                nodes: vec![on(node, id, request)?],
-                ..Ordered::default()
+                nodes: vec![run_on_node(node, id, request)?],
+                ..CommandResponse::default()
             };
-            if !order.dry_run {
-                answer.failed = follow_first(node, &handle, id);
+            if !args.dry_run {
+                response.failed = start_other_node(node, &handle, id);
             }
-            answer
+            response
         }
-        Target::One(id) => Ordered {
+        Target::One(id) => CommandResponse {
             schema: SCHEMA,
-            nodes: vec![on(node, id, request)?],
-            ..Ordered::default()
+            nodes: vec![run_on_node(node, id, request)?],
+            ..CommandResponse::default()
         },
-        Target::All => all(node, &handle, request, order)?,
+        Target::All => run_on_all_nodes(node, &handle, request, args)?,
     };
-    if let Some((status, _)) = order
+    if let Some((status, _)) = args
         .dry_run
-        .then(|| operator::status::judged(node, module))
+        .then(|| operator::status::module_health(node, module))
         .flatten()
     {
-        let home = handle
+        let failback_node = handle
             .module
             .preferred
             .filter(|_| handle.module.failback)
             .map(|id| node.cluster.name_of(id));
-        answer.chain = chain(&status, request, &answer.nodes, home);
-        answer.last_time = last_time(&status, &answer.nodes);
+        response.chain = predict_steps(&status, request, &response.nodes, failback_node);
+        response.last_time = describe_last_outage(&status, &response.nodes);
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn on(node: &Arc<Node>, id: NodeId, request: &Request) -> Result<Follows, Failure> {
+fn run_on_node(node: &Arc<Node>, id: NodeId, request: &Request) -> Result<NodeOutcome, Failure> {
     let name = node.cluster.name_of(id);
-    let follows: Follows = control::understand(name, operator::on(node, id, request)?)?;
-    Ok(Follows {
+    let outcome: NodeOutcome =
+        control::decode_response(name, operator::handle_on(node, id, request)?)?;
+    Ok(NodeOutcome {
         node: name.to_owned(),
-        ..follows
+        ..outcome
     })
 }
 
-/// The good side is named: the other one may begin to copy it, without a further order.
-fn follow_first(node: &Arc<Node>, handle: &Handle, first: NodeId) -> Option<Missed> {
-    let start = Request::Start(Order {
+/// Starts the module on the other node once the source of the first start has been chosen, so that
+/// the initial resync needs no further command.
+fn start_other_node(node: &Arc<Node>, handle: &ModuleHandle, first: NodeId) -> Option<NodeFailure> {
+    let start = Request::Start(ModuleCommand {
         module: handle.module.name.clone(),
-        ..Order::default()
+        ..ModuleCommand::default()
     });
     let others = handle.module.nodes.iter().filter(|&&id| id != first);
-    let told = others.map(|&id| (id, on(node, id, &start)));
-    // Who refuses had been started before.
-    let failed = told.filter_map(|(id, told)| {
+    let results = others.map(|&id| (id, run_on_node(node, id, &start)));
+    // A refusal means that the node had already been started.
+    let failed = results.filter_map(|(id, results)| {
         Some((
             id,
-            told.err().filter(|why| why.kind != FailureKind::Refused)?,
+            results
+                .err()
+                .filter(|err| err.kind != FailureKind::Refused)?,
         ))
     });
-    // Each of them is told, whoever of them fails.
-    failed.fold(None, |_, (id, why)| Some(missed(node, id, &start, &why)))
+    // Send the command to every node, even if one fails.
+    failed.fold(None, |_, (id, err)| {
+        Some(node_failure(node, id, &start, &err))
+    })
 }
 
-fn missed(node: &Node, id: NodeId, request: &Request, why: &Failure) -> Missed {
-    Missed {
+fn node_failure(node: &Node, id: NodeId, request: &Request, err: &Failure) -> NodeFailure {
+    NodeFailure {
         node: node.cluster.name_of(id).to_owned(),
-        error: why.to_string(),
+        error: err.to_string(),
         verb: request.verb(),
     }
 }
 
-fn all(
+fn run_on_all_nodes(
     node: &Arc<Node>,
-    handle: &Handle,
+    handle: &ModuleHandle,
     request: &Request,
-    order: &Order,
-) -> Result<Ordered, Failure> {
-    // Both know that the other one stops as well: nobody takes over.
-    let both = matches!(request, Request::Stop(_)) && handle.module.kind == ModuleKind::Mirror;
-    let request = if both {
-        Request::StopAll(order.clone())
+    args: &ModuleCommand,
+) -> Result<CommandResponse, Failure> {
+    // Each node learns that the other one is also stopping, so neither takes over.
+    let stops_both =
+        matches!(request, Request::Stop(_)) && handle.module.kind == ModuleKind::Mirror;
+    let request = if stops_both {
+        Request::StopAll(args.clone())
     } else {
         request.clone()
     };
-    let mut answer = Ordered {
+    let mut response = CommandResponse {
         schema: SCHEMA,
-        ..Ordered::default()
+        ..CommandResponse::default()
     };
     let mut failure = None;
     for &id in &handle.module.nodes {
-        match on(node, id, &request) {
-            Ok(follows) => answer.nodes.push(follows),
-            Err(why) => {
-                answer.failed = Some(missed(node, id, &request, &why));
+        match run_on_node(node, id, &request) {
+            Ok(outcome) => response.nodes.push(outcome),
+            Err(err) => {
+                response.failed = Some(node_failure(node, id, &request, &err));
                 failure = Some(Failure {
-                    what: format!("{} ({})", why.what, node.cluster.name_of(id)),
-                    ..why
+                    operation: format!("{} ({})", err.operation, node.cluster.name_of(id)),
+                    ..err
                 });
             }
         }
     }
     match failure {
-        Some(failure) if answer.nodes.is_empty() => Err(failure),
-        _ => Ok(answer),
+        Some(failure) if response.nodes.is_empty() => Err(failure),
+        _ => Ok(response),
     }
 }
 
-/// An order to a module on this node.
-pub fn here(node: &Arc<Node>, request: &Request, order: &Order) -> Result<Follows, Failure> {
-    let handle = operator::handle(node, &order.module)?;
+/// Executes a module command on this node.
+pub fn run_local(
+    node: &Arc<Node>,
+    request: &Request,
+    args: &ModuleCommand,
+) -> Result<NodeOutcome, Failure> {
+    let handle = operator::find_module(node, &args.module)?;
     let module = &handle.module.name;
-    let on = order.on.unwrap_or(true);
-    let follows = |follows: String| Follows {
+    let on = args.on.unwrap_or(true);
+    let effect = |effect: String| NodeOutcome {
         node: node.name().to_owned(),
-        follows,
-        ..Follows::default()
+        effect,
+        ..NodeOutcome::default()
     };
-    let switch = |mail: Mail, wish: &dyn Fn(&mut DesiredState)| {
-        if order.dry_run {
-            return Ok(follows(format!(
+    let switch = |mail: ModuleMessage, update: &dyn Fn(&mut DesiredState)| {
+        if args.dry_run {
+            return Ok(effect(format!(
                 "{} is switched {}",
                 request.verb(),
                 if on { "on" } else { "off" }
             )));
         }
-        node.status_store.wish(module, wish);
+        node.status_store.update_desired(module, update);
         let _ = handle.inputs.send(mail);
-        Ok(follows(String::new()))
+        Ok(effect(String::new()))
     };
     let command = match request {
-        Request::Checks(_) => return switch(Mail::Checks(on), &|desired| desired.checks = on),
-        Request::Drain(_) => return switch(Mail::Drain(on), &|desired| desired.drained = on),
+        Request::Checks(_) => {
+            return switch(ModuleMessage::Checks(on), &|desired| desired.checks = on);
+        }
+        Request::Drain(_) => {
+            return switch(ModuleMessage::Drain(on), &|desired| desired.drained = on);
+        }
         Request::Guard(_) => {
             let stopped = node
                 .status_store
-                .own(module)
-                .is_some_and(|shown| shown.state == "STOP");
+                .local_snapshot(module)
+                .is_some_and(|snapshot_entry| snapshot_entry.state == "STOP");
             if !on && !stopped {
-                let what = format!("cannot open the directories of {module}");
+                let operation = format!("cannot unguard the directories of {module}");
                 return Err(refused(
-                    what,
+                    operation,
                     "the module is not stopped",
                     "stop it on this node first",
                 ));
             }
-            return switch(Mail::Guard(on), &|desired| desired.guard = on);
+            return switch(ModuleMessage::Guard(on), &|desired| desired.guard = on);
         }
         Request::Start(_) => Command::Start,
         Request::Stop(_) => Command::Stop,
@@ -221,133 +250,154 @@ pub fn here(node: &Arc<Node>, request: &Request, order: &Order) -> Result<Follow
         Request::Restart(_) => Command::Restart,
         Request::Reset(_) => Command::Reset,
         Request::Failover(_) => Command::Failover(on),
-        Request::Promote(_) => Command::Promote(order.accept),
-        _ => return Err(usage("cannot do that", "it is no order", "")),
+        Request::Promote(_) => Command::Promote(args.accept),
+        _ => return Err(usage("invalid request", "it is not a module command", "")),
     };
-    let answer = if order.dry_run {
-        let (sender, answered) = bounded(1);
-        let _ = handle.inputs.send(Mail::Try(command, sender));
-        answered.recv_timeout(PATIENCE)
+    let response = if args.dry_run {
+        let (sender, receiver) = bounded(1);
+        let _ = handle.inputs.send(ModuleMessage::DryRun(command, sender));
+        receiver.recv_timeout(COMMAND_TIMEOUT)
     } else {
-        let (sender, answered) = bounded(1);
-        let _ = handle.inputs.send(Mail::Command(command, sender));
-        answered
-            .recv_timeout(PATIENCE)
-            .map(|answer| answer.map(|words| (words, "")))
+        let (sender, receiver) = bounded(1);
+        let _ = handle.inputs.send(ModuleMessage::Command(command, sender));
+        receiver
+            .recv_timeout(COMMAND_TIMEOUT)
+            .map(|response| response.map(|text| (text, "")))
     };
-    let what = || format!("cannot {} {module}", request.verb());
-    match answer {
-        Ok(Ok((words, code))) => Ok(Follows {
+    let operation = || format!("cannot {} {module}", request.verb());
+    match response {
+        Ok(Ok((text, code))) => Ok(NodeOutcome {
             reason_code: code.to_owned(),
-            ..follows(words)
+            ..effect(text)
         }),
-        Ok(Err(Refusal { why, needs })) => {
-            let kept = needs.map(|_| operator::status::local_kept(node, &handle));
+        Ok(Err(Refusal {
+            reason: cause,
+            required_accept: required,
+        })) => {
+            let kept = required.map(|_| operator::status::local_conflict_copies(node, &handle));
             let has_snapshot = kept
                 .as_ref()
                 .and_then(|kept| kept.consistent.as_ref())
                 .is_some_and(|snapshot| snapshot.reason.is_none());
-            let say = |word: Accept| {
-                if word == Accept::Inconsistent && has_snapshot {
+            let accept_hint = |accept: Accept| {
+                if accept == Accept::Inconsistent && has_snapshot {
                     // Promoting the inconsistent copy would discard the only usable state.
                     return format!(
                         "run `understudy kept {module} restore`, then `understudy promote {module} --accept outdated`"
                     );
                 }
                 format!(
-                    "if that may be lost: `understudy promote {module} --accept {}`",
-                    word.word()
+                    "to accept the possible loss, run `understudy promote {module} --accept {}`",
+                    accept.as_str()
                 )
             };
-            let cure = needs.map_or_else(|| "see `understudy status`".to_owned(), say);
+            let advice = required.map_or_else(|| "see `understudy status`".to_owned(), accept_hint);
             let note = kept.as_ref().and_then(|kept| promotion_note(module, kept));
             let reason = match note {
-                Some(note) => format!("{why}; {note}"),
-                None => why,
+                Some(note) => format!("{cause}; {note}"),
+                None => cause,
             };
-            Err(refused(what(), reason, &cure))
+            Err(refused(operation(), reason, &advice))
         }
         Err(_) => {
-            let why = "the module's thread is busy";
+            let cause = "the module's thread is busy";
             Err(Failure::new(
                 FailureKind::TimedOut,
-                what(),
-                why,
-                "try again, and look into `understudy log`",
+                operation(),
+                cause,
+                "try again, and check `understudy log`",
             ))
         }
     }
 }
 
-/// Puts the state from before an unfinished resync of a module on this node back. It takes as long as what the resync had
-/// changed by then: who does not wait so long looks into the status.
-pub fn put_back(node: &Arc<Node>, module: &str, dry_run: bool) -> Result<PutBack, Failure> {
-    let handle = operator::handle(node, module)?;
-    let what = format!("cannot put the last consistent state of {module} back");
+/// Restores the pre-resync snapshot of a module on this node. The duration is proportional to the
+/// changes that the resync had made. After a timeout, the status shows when the restore has
+/// finished.
+pub fn restore_snapshot(
+    node: &Arc<Node>,
+    module: &str,
+    dry_run: bool,
+) -> Result<RestoreResponse, Failure> {
+    let handle = operator::find_module(node, module)?;
+    let operation = format!("cannot restore the pre-resync snapshot of {module}");
     if handle.module.kind != ModuleKind::Mirror {
-        return Err(refused(what, "it is no mirror", "name a mirror module"));
+        return Err(refused(
+            operation,
+            "it is not a mirror",
+            "specify a mirror module",
+        ));
     }
-    let (sender, answered) = bounded(1);
-    let _ = handle.inputs.send(Mail::PutBack(dry_run, sender));
-    let patience = crate::daemon::mirror::PUT_BACK;
-    answered.recv_timeout(patience).unwrap_or_else(|_| {
-        let cure = "it goes on; `understudy status` says when the data is outdated instead of inconsistent";
-        Err(Failure::new(FailureKind::TimedOut, what, format!("it takes longer than {} s", patience.as_secs()), cure))
+    let (sender, receiver) = bounded(1);
+    let _ = handle
+        .inputs
+        .send(ModuleMessage::RestoreSnapshot(dry_run, sender));
+    let timeout = crate::daemon::mirror::RESTORE_TIMEOUT;
+    receiver.recv_timeout(timeout).unwrap_or_else(|_| {
+        let advice = "the restore continues; it is complete when `understudy status` shows the data as outdated instead of inconsistent";
+        Err(Failure::new(FailureKind::TimedOut, operation, format!("timed out after {} s", timeout.as_secs()), advice))
     })
 }
 
-/// The machine goes down: everything stops here in order, others take over, and what is wanted stays as it is.
-pub fn shutdown(node: &Arc<Node>) -> Result<Stopped, Failure> {
-    let handles: Vec<Handle> = node.modules.read().values().cloned().collect();
+/// Stops all modules cleanly before the machine shuts down. Other nodes take over, and the desired
+/// state is left unchanged.
+pub fn shutdown(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
+    let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
     for handle in &handles {
         let (sender, _) = bounded(1);
-        let _ = handle.inputs.send(Mail::Passing(Command::Stop, sender));
+        let _ = handle
+            .inputs
+            .send(ModuleMessage::TransientCommand(Command::Stop, sender));
     }
-    let stopped = |handle: &Handle| {
+    let stopped = |handle: &ModuleHandle| {
         node.status_store
-            .own(&handle.module.name)
-            .is_none_or(|shown| shown.state == "STOP")
+            .local_snapshot(&handle.module.name)
+            .is_none_or(|snapshot_entry| snapshot_entry.state == "STOP")
     };
-    // After `stop_timeout` comes force, and what is left then is tried once more.
+    // The stop is forced after `stop_timeout`, and anything that remains gets one more attempt.
     let longest = handles
         .iter()
         .filter_map(|handle| Some(handle.module.application.as_ref()?.stop_timeout))
         .max();
-    let limit = longest.unwrap_or_default() * 2 + LEAVING;
-    crate::stops_within(limit);
-    let until = std::time::Instant::now() + limit;
+    let limit = longest.unwrap_or_default() * 2 + SHUTDOWN_MARGIN;
+    crate::extend_systemd_stop_timeout(limit);
+    let deadline = std::time::Instant::now() + limit;
     while !handles.iter().all(stopped) {
-        if std::time::Instant::now() > until {
-            let why = "not every module has stopped";
+        if std::time::Instant::now() > deadline {
+            let reason = "some modules are still running";
             return Err(Failure::new(
                 FailureKind::TimedOut,
-                "cannot stop in order",
-                why,
+                "cannot shut down cleanly",
+                reason,
                 "see `understudy status`",
             ));
         }
-        node.status_store.wait(Duration::from_millis(200));
+        node.status_store
+            .wait_for_change(Duration::from_millis(200));
     }
-    Ok(Stopped {
+    Ok(ShutdownResponse {
         schema: SCHEMA,
         stopped: handles.len(),
     })
 }
 
-/// `understudy console`: a link for one browser.
-pub fn console(node: &Node) -> Result<ConsoleLink, Failure> {
+/// Implements `understudy console`: returns a login link for one browser.
+pub fn create_console_link(node: &Node) -> Result<ConsoleLink, Failure> {
     let fingerprint = node.console.fingerprint.lock().clone();
     if fingerprint.is_empty() {
-        let cure = "see the daemon's log, and `console` in [ports] of cluster.toml";
+        let advice = "see the daemon's log, and `console` in [ports] of cluster.toml";
         return Err(refused(
             "cannot open the console",
             "it is not served on this node",
-            cure,
+            advice,
         ));
     }
-    let own = &node.cluster.nodes[usize::from(node.me.0)];
-    let address = SocketAddr::new(own.networks[0].advertise, node.cluster.ports.console);
-    let url = format!("https://{address}/#{}", node.console.login.link(node.now()));
+    let local = &node.cluster.nodes[usize::from(node.local_id.0)];
+    let address = SocketAddr::new(local.networks[0].advertise, node.cluster.ports.console);
+    let url = format!(
+        "https://{address}/#{}",
+        node.console.login.create_link_token(node.now())
+    );
     Ok(ConsoleLink {
         schema: SCHEMA,
         url,
@@ -356,33 +406,41 @@ pub fn console(node: &Node) -> Result<ConsoleLink, Failure> {
     })
 }
 
-/// `understudy farm whose CLIENT_IP[:PORT] MODULE`
-pub fn whose(node: &Node, module: &str, client: String) -> Result<Owners, Failure> {
-    let what = "cannot tell whose that is";
-    let part = node
+/// Implements `understudy farm whose CLIENT_IP[:PORT] MODULE`.
+pub fn find_client_owners(
+    node: &Node,
+    module: &str,
+    client: String,
+) -> Result<ClientOwners, Failure> {
+    let operation = "cannot determine the client's server";
+    let farm = node
         .farms
         .lock()
         .get(module)
         .cloned()
-        .ok_or_else(|| operator::unknown(node, module))?;
-    let alone = || client.parse::<IpAddr>().ok().map(|ip| (ip, None));
+        .ok_or_else(|| operator::unknown_module(node, module))?;
+    let without_port = || client.parse::<IpAddr>().ok().map(|ip| (ip, None));
     let parsed = client
         .parse::<SocketAddr>()
         .ok()
         .map(|client| (client.ip(), Some(client.port())))
-        .or_else(alone);
+        .or_else(without_port);
     let (ip, port) = parsed.ok_or_else(|| {
         usage(
-            what,
-            format!("`{client}` is no address"),
-            "write IP or IP:PORT",
+            operation,
+            format!("`{client}` is not a valid address"),
+            "use IP or IP:PORT",
         )
     })?;
-    let cure = "start it, or ask on a node where it runs";
-    let rules = part
-        .whose(ip, port)
-        .ok_or_else(|| refused(what, format!("{module} does not run on this node"), cure))?;
-    Ok(Owners {
+    let advice = "start it, or run the command on a node where it is running";
+    let rules = farm.client_assignments(ip, port).ok_or_else(|| {
+        refused(
+            operation,
+            format!("{module} is not running on this node"),
+            advice,
+        )
+    })?;
+    Ok(ClientOwners {
         schema: SCHEMA,
         client,
         rules,

@@ -1,21 +1,24 @@
-//! The configuration: compared between nodes, pushed to them, taken in.
+//! Compares, pushes and reloads the configuration, and replaces nodes.
 //!
-//! A server that died for good is replaced: the next one has its name, and the former one is refused whenever it comes back.
+//! When a server has failed permanently, its successor takes over its node name, and the previous
+//! server is rejected if it ever returns.
 //!
-//! On every node that can be reached, the number of the server is raised in `cluster.toml` first, so that the former one is
-//! refused, and the replicas learn that the disk is another one then: a first copy for the new one, and no use of the old one.
+//! On every reachable node, the serial number in `cluster.toml` is raised first, which rejects the
+//! previous server. The replicas then record that the peer's disk has changed, so the new server
+//! gets a full initial copy and the old data is never used.
 
 use super::super::node::Node;
 use super::refused;
 use crate::api::{
-    Away, Change, Changes, Compared, Diff, DifferenceTo, Differences, Files, Pong, Pushed,
-    PushedTo, Replaced, ReplacedOn, Request, SCHEMA, Taken,
+    ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigFiles,
+    ConfigPushResponse, Diff, NodeConfigDiff, NodePushResult, NodeReplaceResponse,
+    NodeReplaceResult, Pong, PushOutcome, Request, SCHEMA, UnreachableNode,
 };
 use crate::config::compare::NodeFacts;
 use crate::config::push::FileImage;
 use crate::config::{self, Module};
-use crate::daemon::mailbox::Mail;
-use crate::daemon::node::Handle;
+use crate::daemon::mailbox::ModuleMessage;
+use crate::daemon::node::ModuleHandle;
 use crate::daemon::{operator, registry};
 use crate::heartbeat::Presence;
 use crate::{NodeId, net};
@@ -24,48 +27,57 @@ use fsrepl::report::{Failure, FailureKind};
 use std::sync::Arc;
 use std::time::Duration;
 
-fn failed(what: &str, why: impl std::fmt::Display) -> Failure {
-    Failure::new(FailureKind::Failed, what, why.to_string(), "see its log")
+fn failed(operation: &str, err: impl std::fmt::Display) -> Failure {
+    Failure::new(
+        FailureKind::Failed,
+        operation,
+        err.to_string(),
+        "see the daemon's log",
+    )
 }
 
-/// All files of this node's configuration.
-pub fn pack(node: &Node) -> Result<Files, Failure> {
+/// Returns the transferable files of this node's configuration.
+pub fn pack(node: &Node) -> Result<ConfigFiles, Failure> {
     let files = config::push::pack(&node.config)
-        .map_err(|why| failed("cannot read the configuration", why))?;
-    Ok(Files {
+        .map_err(|err| failed("cannot read the configuration", err))?;
+    Ok(ConfigFiles {
         schema: SCHEMA,
         files,
     })
 }
 
-/// Replaces this node's configuration.
-pub fn unpack(node: &Arc<Node>, files: &[FileImage]) -> Result<Changes, Failure> {
+/// Replaces this node's configuration and reloads it.
+pub fn unpack(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
     config::push::unpack(&node.config, files)
-        .map_err(|why| failed("cannot take the configuration", why))?;
+        .map_err(|err| failed("cannot install the configuration", err))?;
     reload(node)
 }
 
-/// Every other node, or the one that is named.
-fn others<'a>(
+/// Returns all other nodes, or only the named one.
+fn other_nodes<'a>(
     node: &'a Node,
     only: Option<&'a str>,
 ) -> impl Iterator<Item = &'a config::NodeConfig> {
-    node.cluster
-        .nodes
-        .iter()
-        .filter(move |member| member.id != node.me && only.is_none_or(|name| name == member.name))
+    node.cluster.nodes.iter().filter(move |member| {
+        member.id != node.local_id && only.is_none_or(|name| name == member.name)
+    })
 }
 
-/// To other nodes. What is carried is taken in here first: nothing unsound leaves this node.
-pub fn push(node: &Arc<Node>, only: Option<&str>, dry_run: bool) -> Result<Pushed, Failure> {
+/// Pushes the configuration to other nodes. It is reloaded here first, so an invalid configuration
+/// never leaves this node.
+pub fn push(
+    node: &Arc<Node>,
+    only: Option<&str>,
+    dry_run: bool,
+) -> Result<ConfigPushResponse, Failure> {
     let here = if dry_run { None } else { Some(reload(node)?) };
     let packed = pack(node)?.files;
     let mut nodes = Vec::new();
-    for member in others(node, only) {
-        let answer = if dry_run {
-            Taken::Differs(diff_to(node, member.id, &packed)?)
+    for member in other_nodes(node, only) {
+        let response = if dry_run {
+            PushOutcome::Differs(diff_to(node, member.id, &packed)?)
         } else {
-            Taken::Changed(operator::ask(
+            PushOutcome::Changed(operator::call_node(
                 node,
                 member.id,
                 &Request::ConfigUnpack {
@@ -73,9 +85,9 @@ pub fn push(node: &Arc<Node>, only: Option<&str>, dry_run: bool) -> Result<Pushe
                 },
             )?)
         };
-        nodes.push(PushedTo {
+        nodes.push(NodePushResult {
             node: member.name.clone(),
-            answer,
+            answer: response,
         });
     }
     if nodes.is_empty() {
@@ -85,87 +97,88 @@ pub fn push(node: &Arc<Node>, only: Option<&str>, dry_run: bool) -> Result<Pushe
             "see cluster.toml",
         ));
     }
-    Ok(Pushed {
+    Ok(ConfigPushResponse {
         schema: SCHEMA,
         here,
         nodes,
     })
 }
 
-/// What differs between this node and the others.
-pub fn diff(node: &Arc<Node>, only: Option<&str>) -> Result<Differences, Failure> {
+/// Returns the differences between this node's configuration and that of the others.
+pub fn diff(node: &Arc<Node>, only: Option<&str>) -> Result<ConfigDiffResponse, Failure> {
     let packed = pack(node)?.files;
     let one = |member: &config::NodeConfig| {
         let diff = diff_to(node, member.id, &packed).map_or_else(
-            |why| Diff::Unknown {
-                error: why.to_string(),
+            |err| Diff::Unknown {
+                error: err.to_string(),
             },
             Diff::Text,
         );
-        DifferenceTo {
+        NodeConfigDiff {
             node: member.name.clone(),
             diff,
         }
     };
-    Ok(Differences {
+    Ok(ConfigDiffResponse {
         schema: SCHEMA,
-        nodes: others(node, only).map(one).collect(),
+        nodes: other_nodes(node, only).map(one).collect(),
     })
 }
 
 fn diff_to(node: &Arc<Node>, to: crate::NodeId, packed: &[FileImage]) -> Result<String, Failure> {
-    let theirs: Files = operator::ask(node, to, &Request::ConfigPack {})?;
+    let theirs: ConfigFiles = operator::call_node(node, to, &Request::ConfigPack {})?;
     Ok(config::push::diff(packed, &theirs.files))
 }
 
-/// What has to be the same on all nodes, as it is here.
-pub fn facts(node: &Node) -> NodeFacts {
+/// Returns this node's values of the properties that must match on all nodes.
+pub fn local_facts(node: &Node) -> NodeFacts {
     let modules: Vec<Module> = node
         .modules
         .read()
         .values()
         .map(|handle| (*handle.module).clone())
         .collect();
-    config::compare::facts_for_compare(&node.cluster, &modules, node.name(), &node.version)
+    config::compare::gather_facts(&node.cluster, &modules, node.name(), &node.version)
 }
 
-/// What differs between nodes and should not.
-pub fn compare(node: &Arc<Node>) -> Result<Compared, Failure> {
-    let own = facts(node);
+/// Returns the properties that must match on all nodes but do not.
+pub fn compare(node: &Arc<Node>) -> Result<ConfigComparison, Failure> {
+    let local = local_facts(node);
     let (mut findings, mut unreachable) = (Vec::new(), Vec::new());
-    for member in others(node, None) {
-        match operator::ask::<NodeFacts>(node, member.id, &Request::ConfigFactsHere {}) {
-            Ok(theirs) => findings.extend(config::compare::compare(&own, &theirs)),
-            Err(failure) => unreachable.push(Away {
+    for member in other_nodes(node, None) {
+        match operator::call_node::<NodeFacts>(node, member.id, &Request::ConfigFactsHere {}) {
+            Ok(theirs) => findings.extend(config::compare::compare(&local, &theirs)),
+            Err(failure) => unreachable.push(UnreachableNode {
                 node: member.name.clone(),
                 error: failure.to_string(),
             }),
         }
     }
-    Ok(Compared {
+    Ok(ConfigComparison {
         schema: SCHEMA,
         findings,
         unreachable,
     })
 }
 
-/// Takes in what has changed in the files: new modules start their threads, what takes effect only after a restart is said.
-pub fn reload(node: &Arc<Node>) -> Result<Changes, Failure> {
-    let bad = |problems: Vec<config::Problem>| {
-        let cure = "correct it; nothing was changed";
+/// Reloads the configuration. New modules are started, and changes that need a restart are
+/// reported.
+pub fn reload(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
+    let invalid = |problems: Vec<config::Problem>| {
+        let hint = "correct the configuration; nothing was changed";
         Failure::new(
             FailureKind::Usage,
             "cannot reload",
-            registry::words(&problems),
-            cure,
+            registry::join_problems(&problems),
+            hint,
         )
     };
-    let cluster = config::load_cluster(&node.config).map_err(bad)?;
-    let change = |file: &str, change: String| Change {
+    let cluster = config::load_cluster(&node.config).map_err(invalid)?;
+    let change = |file: &str, change: String| ConfigChange {
         file: file.to_owned(),
         change,
     };
-    let mut changes: Vec<Change> = config::reload::cluster_changes(&node.cluster, &cluster)
+    let mut changes: Vec<ConfigChange> = config::reload::cluster_changes(&node.cluster, &cluster)
         .iter()
         .map(|changed| change("cluster.toml", changed.to_string()))
         .collect();
@@ -179,25 +192,26 @@ pub fn reload(node: &Arc<Node>) -> Result<Changes, Failure> {
             node.serials.learn(member.id, member.serial);
         }
     }
-    let names = config::load::module_names(&node.config).map_err(|problem| bad(vec![problem]))?;
+    let names =
+        config::load::module_names(&node.config).map_err(|problem| invalid(vec![problem]))?;
     let mut loaded = Vec::new();
     for name in &names {
         loaded.push((
             name.clone(),
-            config::load_module(&node.config, name, &node.cluster).map_err(bad)?,
+            config::load_module(&node.config, name, &node.cluster).map_err(invalid)?,
         ));
     }
     for (name, module) in loaded {
         let file = format!("modules/{name}");
         if let Some(handle) = node.module(&name) {
             changes.extend(
-                registry::refresh(node, &handle, module)
+                registry::reload_module(node, &handle, module)
                     .into_iter()
                     .map(|text| change(&file, text)),
             );
         } else {
             registry::start(node, module)
-                .map_err(|why| failed("cannot start a new module", why))?;
+                .map_err(|err| failed("cannot start a new module", err))?;
             changes.push(change(&file, "new".into()));
         }
     }
@@ -211,82 +225,85 @@ pub fn reload(node: &Arc<Node>) -> Result<Changes, Failure> {
     changes.extend(gone.iter().map(|name| {
         change(
             &format!("modules/{name}"),
-            registry::retire(node, name).to_string(),
+            registry::remove_module(node, name).to_string(),
         )
     }));
     node.console.load(&node.config);
-    node.console.readdress.notify_one();
+    node.console.addresses_changed.notify_one();
     node.notify
         .configure(&cluster.notify)
-        .map_err(|why| failed("cannot tell anybody", why))?;
+        .map_err(|err| failed("cannot configure notifications", err))?;
     node.keys
-        .replace(crate::engine::ring(&node.cluster.key_file)?);
-    Ok(Changes {
+        .replace(crate::engine::load_key_ring(&node.cluster.key_file)?);
+    Ok(ConfigChanges {
         schema: SCHEMA,
         changes,
     })
 }
 
-/// Who is there answers at once.
-const LOOK: Duration = Duration::from_secs(3);
-/// A replica's engine answers from memory, or after one write.
-const RECORD: Duration = Duration::from_secs(30);
+/// The timeout of a ping. A running daemon responds immediately.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for recording a replacement. An engine responds from memory or after one write.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `understudy node replace`: asked on any other node.
-pub fn replace_everywhere(
+/// Implements `understudy node replace`, which can be run on any other node.
+pub fn replace_node(
     node: &Arc<Node>,
     name: &str,
     dry_run: bool,
-) -> Result<Replaced, Failure> {
-    let what = format!("cannot replace node {name}");
-    let target = operator::node_named(node, name).map_err(|failure| Failure {
-        what: what.clone(),
+) -> Result<NodeReplaceResponse, Failure> {
+    let operation = format!("cannot replace node {name}");
+    let target = operator::find_node(node, name).map_err(|failure| Failure {
+        operation: operation.clone(),
         ..failure
     })?;
-    if target == node.me {
+    if target == node.local_id {
         return Err(refused(
-            what,
-            "it is this one",
-            "say it on another node of the cluster",
+            operation,
+            "it is this node",
+            "run the command on another node of the cluster",
         ));
     }
-    if let Some(words) = node.replaced.words() {
+    if let Some(message) = node.replaced.message() {
         return Err(refused(
-            what,
-            words,
-            "say it on a node that is not replaced",
+            operation,
+            message,
+            "run the command on a node that has not been replaced",
         ));
     }
-    must_be_gone(node, target, &what)?;
-    let others: Vec<NodeId> = node
+    ensure_unreachable(node, target, &operation)?;
+    let other_nodes: Vec<NodeId> = node
         .cluster
         .nodes
         .iter()
         .map(|member| member.id)
-        .filter(|id| ![target, node.me].contains(id))
+        .filter(|id| ![target, node.local_id].contains(id))
         .collect();
-    let away: Vec<NodeId> = others
+    let offline: Vec<NodeId> = other_nodes
         .iter()
         .copied()
-        .filter(|&id| !answers(node, id))
+        .filter(|&id| !responds_to_ping(node, id))
         .collect();
-    if let Some(&id) = away.iter().find(|&&id| shares_a_mirror(node, id, target)) {
-        let why = format!(
-            "{} has copies of what it had, and cannot be reached",
+    if let Some(&id) = offline
+        .iter()
+        .find(|&&id| shares_a_mirror(node, id, target))
+    {
+        let err = format!(
+            "{} holds the other replicas of its data and is unreachable",
             node.cluster.name_of(id)
         );
         return Err(refused(
-            what,
-            why,
-            "start the daemon there, or look whether its addresses can be reached",
+            operation,
+            err,
+            "start the daemon there, or check that its addresses are reachable",
         ));
     }
     let serial = net::next_serial(node.serials.get(target));
-    let unreachable = away
+    let unreachable = offline
         .iter()
         .map(|&id| node.cluster.name_of(id).to_owned())
         .collect();
-    let mut answer = Replaced {
+    let mut response = NodeReplaceResponse {
         schema: SCHEMA,
         node: name.to_owned(),
         serial,
@@ -295,32 +312,34 @@ pub fn replace_everywhere(
         unreachable,
     };
     if dry_run {
-        return Ok(answer);
+        return Ok(response);
     }
-    answer.nodes.push(replace_here(node, name, serial)?);
-    let told = Request::NodeReplaced {
+    response.nodes.push(record_replacement(node, name, serial)?);
+    let request = Request::NodeReplaced {
         node: name.to_owned(),
         serial,
     };
-    for id in others.iter().filter(|id| !away.contains(id)) {
-        answer.nodes.push(operator::ask(node, *id, &told)?);
+    for id in other_nodes.iter().filter(|id| !offline.contains(id)) {
+        response
+            .nodes
+            .push(operator::call_node(node, *id, &request)?);
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn answers(node: &Node, id: NodeId) -> bool {
-    operator::ask_within::<Pong>(node, id, &Request::Ping {}, LOOK).is_ok()
+fn responds_to_ping(node: &Node, id: NodeId) -> bool {
+    operator::call_node_with_timeout::<Pong>(node, id, &Request::Ping {}, PING_TIMEOUT).is_ok()
 }
 
-/// A server that is there could be serving.
-fn must_be_gone(node: &Node, target: NodeId, what: &str) -> Result<(), Failure> {
-    let heard = node
-        .beats
+/// Refuses to replace a reachable server, because it could be serving.
+fn ensure_unreachable(node: &Node, target: NodeId, operation: &str) -> Result<(), Failure> {
+    let is_reachable = node
+        .heartbeats
         .get()
-        .is_some_and(|beats| beats.presence(target) == Presence::Heard);
-    if heard || answers(node, target) {
-        let cure = "say `understudy shutdown` there and switch it off first; for maintenance `understudy stop MODULE --node NODE` is enough";
-        return Err(refused(what, "its daemon answers", cure));
+        .is_some_and(|heartbeats| heartbeats.presence(target) == Presence::Reachable);
+    if is_reachable || responds_to_ping(node, target) {
+        let hint = "run `understudy shutdown` there and power it off first; for maintenance, `understudy stop MODULE --node NODE` is enough";
+        return Err(refused(operation, "its daemon is still responding", hint));
     }
     Ok(())
 }
@@ -335,57 +354,62 @@ fn shares_a_mirror(node: &Node, one: NodeId, other: NodeId) -> bool {
         .any(|module| [one, other].iter().all(|id| module.nodes.contains(id)))
 }
 
-/// On this node: what is known of the former server ends.
-pub fn replace_here(node: &Arc<Node>, name: &str, serial: u32) -> Result<ReplacedOn, Failure> {
-    let target = operator::node_named(node, name)?;
-    let what = format!("cannot replace node {name} on {}", node.name());
-    let failed = |why: String| {
+/// Records the replacement on this node and discards all state of the previous server.
+pub fn record_replacement(
+    node: &Arc<Node>,
+    name: &str,
+    serial: u32,
+) -> Result<NodeReplaceResult, Failure> {
+    let target = operator::find_node(node, name)?;
+    let operation = format!("cannot replace node {name} on {}", node.name());
+    let failed = |err: String| {
         Failure::new(
             FailureKind::Failed,
-            what.clone(),
-            why,
-            "correct that, and say it again",
+            operation.clone(),
+            err,
+            "fix the cause and repeat the command",
         )
     };
-    // What else the file says and this daemon does not run yet is still a difference.
+    // Update the digest only if the file had no other unapplied changes, so that those still show
+    // as a difference.
     let current =
         config::load_cluster(&node.config).is_ok_and(|file| file.digest == *node.digest.read());
-    let cluster =
-        config::edit::serial(&node.config, name, serial).map_err(|why| failed(why.to_string()))?;
+    let cluster = config::edit::set_serial(&node.config, name, serial)
+        .map_err(|err| failed(err.to_string()))?;
     if current {
         node.digest.write().clone_from(&cluster.digest);
         node.clients
             .keys()
-            .for_each(|&id| node.outboxes.forgotten(id));
+            .for_each(|&id| node.outboxes.resend_state(id));
     }
     node.serials.learn(target, cluster.serial_of(target));
     if let Some(client) = node.clients.get(&target) {
-        client.hang_up();
+        client.close_idle();
     }
     node.status_store.forget(target);
-    let mirrors: Vec<Handle> = node
+    let mirrors: Vec<ModuleHandle> = node
         .modules
         .read()
         .values()
-        .filter(|handle| handle.peer_of(node.me) == Some(target))
+        .filter(|handle| handle.peer_of(node.local_id) == Some(target))
         .cloned()
         .collect();
     let mut modules = Vec::new();
     for handle in mirrors {
         let module = &handle.module.name;
-        let (sender, answered) = bounded(1);
-        let _ = handle.inputs.send(Mail::PeerReplaced(sender));
-        let recorded = answered
-            .recv_timeout(RECORD)
+        let (sender, receiver) = bounded(1);
+        let _ = handle.inputs.send(ModuleMessage::PeerReplaced(sender));
+        let recorded = receiver
+            .recv_timeout(RECORD_TIMEOUT)
             .map_err(|_| failed(format!("the thread of {module} is busy")))?;
         recorded.map_err(|failure| failed(format!("{module}: {failure}")))?;
-        let words = format!(
-            "{name} is replaced: its former server and its data are refused from now on, the next one gets a first copy"
+        let message = format!(
+            "{name} has been replaced: its previous server and that server's data are rejected from now on, and the new server gets a full initial copy"
         );
-        node.status_store.note(module, &words, "peer_replaced");
+        node.status_store.note(module, &message, "peer_replaced");
         modules.push(module.clone());
     }
-    Ok(ReplacedOn {
+    Ok(NodeReplaceResult {
         node: node.name().to_owned(),
         modules,
     })

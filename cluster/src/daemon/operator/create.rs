@@ -1,46 +1,52 @@
-//! A module from a template in one order. Every node judges it before any has it: a browser cannot correct a file.
+//! Creates a module from a template in one request. Every node validates it before it is written
+//! anywhere, because a browser cannot correct a file afterwards.
 
 use super::super::node::Node;
 use super::{config, refused, usage};
-use crate::api::setup::{Checked, FieldFinding, NewModule, ServiceOn};
+use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
 use crate::api::{Diff, Request, SCHEMA};
 use crate::config::check::{Severity, check_module};
-use crate::config::compare::{NodeFacts, compare, facts_for_compare};
-use crate::config::create::{find_out, must_be_name, write};
-use crate::config::load::{MODULE_FILE, MODULES, load_further, load_module};
+use crate::config::compare::{NodeFacts, compare, gather_facts};
+use crate::config::create::{detect_values, validate_name, write_module};
+use crate::config::load::{MODULE_FILE, MODULES_DIR, load_additional_module, load_module};
 use crate::config::{Module, Problem};
 use crate::daemon::operator;
-use crate::module::process::Plan;
+use crate::module::process::CommandSpec;
 use crate::module::systemd::Systemd;
 use crate::templates::{self, Template, Values};
-use fsrepl::node::{control, holders::holders};
+use fsrepl::node::{control, holders::find_holders};
 use fsrepl::report::Failure;
 use parking_lot::Mutex;
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-const WHAT: &str = "cannot make the module";
-/// For a service to stop: less than another node waits for the answer.
-const STOP: Duration = Duration::from_secs(20);
+const FAILED_OPERATION: &str = "cannot create the module";
+/// The timeout for stopping a service. It is shorter than the calling node's request timeout.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn unfit(why: templates::Error) -> Failure {
-    usage(WHAT, why.to_string(), "correct that")
+fn invalid_input(err: templates::Error) -> Failure {
+    usage(FAILED_OPERATION, err.to_string(), "correct the input")
 }
 
-/// Checks it on all nodes; unless it is a dry run, writes it, carries it to the others, and only then stops what is in its way.
-pub fn everywhere(node: &Arc<Node>, mut new: NewModule) -> Result<Checked, Failure> {
-    // Two that are sound each may not go together.
-    static ALONE: Mutex<()> = Mutex::new(());
-    let _alone = ALONE
-        .try_lock()
-        .ok_or_else(|| refused(WHAT, "another one is being made", "try again"))?;
-    let template = templates::find(&new.template).map_err(unfit)?;
-    find_out(template, &mut new.values, &node.config)?;
-    let mut all = Checked {
+/// Validates the module on all nodes. Unless this is a dry run, writes it, pushes it to the other
+/// nodes, and only then stops conflicting services.
+pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheckResult, Failure> {
+    // Serialise creations, because two modules that are valid on their own may conflict.
+    static CREATE_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = CREATE_LOCK.try_lock().ok_or_else(|| {
+        refused(
+            FAILED_OPERATION,
+            "another module is being created",
+            "try again",
+        )
+    })?;
+    let template = templates::find(&new.template).map_err(invalid_input)?;
+    detect_values(template, &mut new.values, &node.config)?;
+    let mut report = ModuleCheckResult {
         schema: SCHEMA,
         values: new.values.clone(),
-        ..Checked::default()
+        ..ModuleCheckResult::default()
     };
     let files = match templates::render(template, &new.values) {
         Err(templates::Error::BadValue {
@@ -50,15 +56,15 @@ pub fn everywhere(node: &Arc<Node>, mut new: NewModule) -> Result<Checked, Failu
             ..
         }) if new.dry_run => {
             let text = format!("expected {expected}, for example {example}");
-            all.findings.push(FieldFinding {
+            report.findings.push(FieldFinding {
                 severity: Severity::Error,
                 node: node.name().to_owned(),
                 key: Some(key),
                 text,
             });
-            return Ok(all);
+            return Ok(report);
         }
-        files => files.map_err(unfit)?,
+        files => files.map_err(invalid_input)?,
     };
     let trial = Request::ModulePrepare(NewModule {
         dry_run: true,
@@ -66,148 +72,154 @@ pub fn everywhere(node: &Arc<Node>, mut new: NewModule) -> Result<Checked, Failu
     });
     let mut facts = Vec::new();
     for member in &node.cluster.nodes {
-        let there: Checked =
-            control::understand(&member.name, operator::on(node, member.id, &trial)?)?;
-        all.findings.extend(there.findings);
-        all.services.extend(there.services);
-        facts.extend(there.facts);
+        let node_result: ModuleCheckResult =
+            control::decode_response(&member.name, operator::handle_on(node, member.id, &trial)?)?;
+        report.findings.extend(node_result.findings);
+        report.services.extend(node_result.services);
+        facts.extend(node_result.facts);
     }
     for pair in facts.windows(2) {
         let (node, differences) = (&pair[1].node, compare(&pair[0], &pair[1]));
-        all.findings.extend(differences.iter().map(|one| {
-            finding(
+        report.findings.extend(differences.iter().map(|one| {
+            field_finding(
                 node,
                 one.severity,
-                format!("{}; {}", one.text, one.cure),
+                format!("{}; {}", one.text, one.hint),
                 &new.values,
             )
         }));
     }
-    // A push carries everything, and nobody has asked for more than this module.
+    // A push transfers the whole configuration, so refuse if it would change more than this module.
     if let Some(other) = config::diff(node, None)?
         .nodes
         .iter()
         .find(|other| other.diff != Diff::Text(String::new()))
     {
-        let why = format!(
+        let err = format!(
             "the configuration of {} differs from that of {}",
             other.node,
             node.name()
         );
         return Err(refused(
-            WHAT,
-            why,
-            "see `understudy config diff`, and say `understudy config push` where it is right",
+            FAILED_OPERATION,
+            err,
+            "see `understudy config diff`, and run `understudy config push` on the node with the correct configuration",
         ));
     }
     if new.dry_run {
-        return Ok(all);
+        return Ok(report);
     }
-    if let Some(error) = all
+    if let Some(error) = report
         .findings
         .iter()
         .find(|finding| finding.severity == Severity::Error)
     {
         return Err(usage(
-            WHAT,
+            FAILED_OPERATION,
             format!("{}: {}", error.node, error.text),
             "nothing was changed",
         ));
     }
-    if let Some(ServiceOn { node, unit }) = all
+    if let Some(NodeService { node, unit }) = report
         .services
         .iter()
         .find(|service| !new.stop.contains(service))
     {
         return Err(refused(
-            WHAT,
-            format!("{unit} runs on {node}"),
-            "check again, and agree that it is stopped; nothing was changed",
+            FAILED_OPERATION,
+            format!("{unit} is running on {node}"),
+            "repeat the check and confirm that it may be stopped; nothing was changed",
         ));
     }
-    write(&node.config.join(MODULES).join(&new.name), &files)?;
-    let taken = if node.cluster.nodes.len() > 1 {
+    write_module(&node.config.join(MODULES_DIR).join(&new.name), &files)?;
+    let applied = if node.cluster.nodes.len() > 1 {
         config::push(node, None, false).map(drop)
     } else {
         config::reload(node).map(drop)
     };
-    let cure = format!(
-        "nothing was stopped; it is written on {}: say `understudy config push` there",
+    let advice = format!(
+        "nothing was stopped; the module was written on {}, so run `understudy config push` there",
         node.name()
     );
-    taken.map_err(|failure| Failure { cure, ..failure })?;
-    // All at once: the browser's connection does not last for one after the other.
+    applied.map_err(|failure| Failure {
+        hint: advice,
+        ..failure
+    })?;
+    // Stop the services concurrently, because the browser's connection would time out otherwise.
     let stop = Request::ModulePrepare(new);
     let stopped = std::thread::scope(|threads| {
-        let asked: Vec<_> = node
+        let workers: Vec<_> = node
             .cluster
             .nodes
             .iter()
-            .map(|member| threads.spawn(|| operator::on(node, member.id, &stop)))
+            .map(|member| threads.spawn(|| operator::handle_on(node, member.id, &stop)))
             .collect();
-        asked.into_iter().try_for_each(|asked| {
-            asked
+        workers.into_iter().try_for_each(|workers| {
+            workers
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
                 .map(drop)
         })
     });
-    let cure = "the module is made, and the application may be down: when its own service has stopped on every node, name the good data \
-                on the module's page, which starts it";
+    let advice = "the module was created, and the application may be down: once its original service has stopped on every node, choose the node with the correct data on the module's page, which starts it";
     stopped.map_err(|failure| Failure {
-        cure: cure.into(),
+        hint: advice.into(),
         ..failure
     })?;
-    Ok(all)
+    Ok(report)
 }
 
 /// See [`Request::ModulePrepare`].
-pub fn prepare(node: &Node, new: &NewModule) -> Result<Checked, Failure> {
-    must_be_name(&new.name)?;
-    let template = templates::find(&new.template).map_err(unfit)?;
+pub fn prepare(node: &Node, new: &NewModule) -> Result<ModuleCheckResult, Failure> {
+    validate_name(&new.name)?;
+    let template = templates::find(&new.template).map_err(invalid_input)?;
     if !new.dry_run {
         return stop_services(node, template, new);
     }
-    if node.config.join(MODULES).join(&new.name).exists() {
+    if node.config.join(MODULES_DIR).join(&new.name).exists() {
         return Err(refused(
-            WHAT,
-            format!("{} has a module {} already", node.name(), new.name),
-            "take another name",
+            FAILED_OPERATION,
+            format!("{} already has a module {}", node.name(), new.name),
+            "choose another name",
         ));
     }
-    let files = templates::render(template, &new.values).map_err(unfit)?;
-    let aside = node
-        .home
+    let files = templates::render(template, &new.values).map_err(invalid_input)?;
+    let trial_dir = node
+        .paths
         .run
         .join(format!(".trial-{}", uuid::Uuid::new_v4()));
-    let folder = aside.join(&new.name);
-    let checked = write(&folder, &files).map(|()| {
-        judge(
+    let module_dir = trial_dir.join(&new.name);
+    let checked = write_module(&module_dir, &files).map(|()| {
+        validate(
             node,
             template,
             &new.values,
-            load_further(&node.config, &folder.join(MODULE_FILE)),
+            load_additional_module(&node.config, &module_dir.join(MODULE_FILE)),
         )
     });
-    let _ = fs::remove_dir_all(aside);
+    let _ = fs::remove_dir_all(trial_dir);
     checked
 }
 
-/// The module is here, and starts the application from now on.
-fn stop_services(node: &Node, template: &Template, new: &NewModule) -> Result<Checked, Failure> {
-    let checked = judge(
+/// Disables the application's own services, because the module starts the application from now on.
+fn stop_services(
+    node: &Node,
+    template: &Template,
+    new: &NewModule,
+) -> Result<ModuleCheckResult, Failure> {
+    let checked = validate(
         node,
         template,
         &new.values,
         load_module(&node.config, &new.name, &node.cluster),
     );
     let failed =
-        |unit: &str, why| refused(format!("cannot stop {unit} on {}", node.name()), why, "");
-    // Not stopped: on Debian that would stop all instances.
-    if let Some(unit) = started_at_boot(template).filter(|_| checked.facts.is_some()) {
-        systemctl(&["disable"], &unit).map_err(|why| failed(&unit, why))?;
+        |unit: &str, err| refused(format!("cannot stop {unit} on {}", node.name()), err, "");
+    // Only disable it, because on Debian stopping this unit would stop all instances.
+    if let Some(unit) = enabled_unit(template).filter(|_| checked.facts.is_some()) {
+        systemctl(&["disable"], &unit).map_err(|err| failed(&unit, err))?;
     }
-    for ServiceOn { unit, .. } in checked
+    for NodeService { unit, .. } in checked
         .services
         .iter()
         .filter(|service| new.stop.contains(service))
@@ -215,61 +227,62 @@ fn stop_services(node: &Node, template: &Template, new: &NewModule) -> Result<Ch
         tracing::info!(
             unit,
             module = new.name,
-            "is stopped and disabled: the module starts the application from now on"
+            "stopping and disabling the unit: the module starts the application from now on"
         );
-        systemctl(&["disable", "--now"], unit).map_err(|why| failed(unit, why))?;
+        systemctl(&["disable", "--now"], unit).map_err(|err| failed(unit, err))?;
     }
     Ok(checked)
 }
 
 fn systemctl(verb: &[&str], unit: &str) -> Result<(), String> {
     let command = Systemd::detect()
-        .ok_or("systemd does not run")?
-        .control(verb, unit);
-    Plan {
+        .ok_or("systemd is not running")?
+        .systemctl_command(verb, unit);
+    CommandSpec {
         command,
-        folder: "/".into(),
-        ..Plan::default()
+        working_dir: "/".into(),
+        ..CommandSpec::default()
     }
-    .must("systemctl", STOP)
+    .run_checked("systemctl", STOP_TIMEOUT)
 }
 
-/// The distribution's unit, whether it runs now or not.
-fn started_at_boot(template: &Template) -> Option<String> {
+/// Returns the distribution's unit if it is enabled, whether or not it is running.
+fn enabled_unit(template: &Template) -> Option<String> {
     let unit = format!("{}.service", template.service.as_ref()?);
     systemctl(&["is-enabled", "--quiet"], &unit)
         .ok()
         .map(|()| unit)
 }
 
-fn finding(node: &str, severity: Severity, text: String, values: &Values) -> FieldFinding {
+fn field_finding(node: &str, severity: Severity, text: String, values: &Values) -> FieldFinding {
     FieldFinding {
         severity,
         node: node.to_owned(),
-        key: key_in(&text, values),
+        key: key_mentioned_in(&text, values),
         text,
     }
 }
 
-fn judge(
+fn validate(
     node: &Node,
     template: &Template,
     values: &Values,
     loaded: Result<Module, Vec<Problem>>,
-) -> Checked {
-    let mut checked = Checked::default();
+) -> ModuleCheckResult {
+    let mut checked = ModuleCheckResult::default();
     let mut add = |severity, text| {
         checked
             .findings
-            .push(finding(node.name(), severity, text, values))
+            .push(field_finding(node.name(), severity, text, values))
     };
     let module = match loaded {
-        Ok(module) if module.nodes.contains(&node.me) => module,
+        Ok(module) if module.nodes.contains(&node.local_id) => module,
         Ok(_) => return checked,
         Err(problems) => {
             for one in problems {
-                // Of another module, where it is not the one on trial.
-                let place = if one.file.starts_with(&node.config) {
+                // Name the file if the problem belongs to another module than the one being
+                // validated.
+                let location = if one.file.starts_with(&node.config) {
                     format!("{}: ", one.file.display())
                 } else {
                     String::new()
@@ -277,7 +290,7 @@ fn judge(
                 add(
                     Severity::Error,
                     format!(
-                        "{place}{}: found {}, expected {}",
+                        "{location}{}: found {}, expected {}",
                         one.key, one.found, one.expected
                     ),
                 );
@@ -287,12 +300,12 @@ fn judge(
     };
     check_module(&module)
         .iter()
-        .for_each(|one| add(one.severity, format!("{}; {}", one.text, one.cure)));
-    if let Some(unit) = started_at_boot(template) {
+        .for_each(|one| add(one.severity, format!("{}; {}", one.text, one.hint)));
+    if let Some(unit) = enabled_unit(template) {
         add(
             Severity::Warning,
             format!(
-                "{unit} will be disabled; other instances that it starts at boot have to be enabled one by one"
+                "{unit} will be disabled; other instances that it starts at boot must be enabled individually"
             ),
         );
     }
@@ -301,35 +314,35 @@ fn judge(
         .iter()
         .map(|replicate| &replicate.directory)
     {
-        let mut stranger = None;
-        for holder in holders(directory) {
-            let groups =
+        let mut other_holder = None;
+        for holder in find_holders(directory) {
+            let cgroups =
                 fs::read_to_string(format!("/proc/{}/cgroup", holder.pid)).unwrap_or_default();
             let unit = template
                 .service
                 .as_ref()
-                .and_then(|service| unit_of(&groups, service));
-            match unit.map(|unit| ServiceOn {
+                .and_then(|service| application_unit(&cgroups, service));
+            match unit.map(|unit| NodeService {
                 node: node.name().to_owned(),
                 unit: unit.to_owned(),
             }) {
                 Some(service) if checked.services.contains(&service) => {}
                 Some(service) => checked.services.push(service),
-                None => stranger = stranger.or(Some(holder)),
+                None => other_holder = other_holder.or(Some(holder)),
             }
         }
-        if let Some(holder) = stranger {
+        if let Some(holder) = other_holder {
             add(
                 Severity::Warning,
                 format!(
-                    "{} is in use by {holder}; stop that, and see that it does not start at boot",
+                    "{} is in use by {holder}; stop that process and make sure that it does not start at boot",
                     directory.display()
                 ),
             );
         }
     }
-    // Files are compared as they are on the disks, by who asks.
-    let facts = facts_for_compare(
+    // Omit the file digests, because the requesting node compares the files on disk.
+    let facts = gather_facts(
         &node.cluster,
         &[module],
         node.name(),
@@ -343,8 +356,9 @@ fn judge(
     checked
 }
 
-/// The key with the longest value that a finding names. It decides where that is shown, and nothing else.
-fn key_in(text: &str, values: &Values) -> Option<String> {
+/// Returns the key with the longest value that `text` contains. It only determines where the
+/// finding is displayed.
+fn key_mentioned_in(text: &str, values: &Values) -> Option<String> {
     values
         .iter()
         .filter(|(_, value)| value.len() > 2 && text.contains(*value))
@@ -352,30 +366,31 @@ fn key_in(text: &str, values: &Values) -> Option<String> {
         .map(|(key, _)| key.clone())
 }
 
-/// The system's unit in these control groups, if it is the application's: a backup that reads the files is no reason to disable cron.
-fn unit_of<'a>(groups: &'a str, service: &str) -> Option<&'a str> {
-    let path = groups.lines().find_map(|line| {
+/// Returns the system unit in `cgroups` if it belongs to the application. A backup job that reads
+/// the files is no reason to disable cron.
+fn application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str> {
+    let path = cgroups.lines().find_map(|line| {
         line.splitn(3, ':')
             .nth(2)?
             .strip_prefix("/system.slice/")
             .filter(|path| path.contains(".service"))
     })?;
     let unit = path.split('/').find(|part| !part.ends_with(".slice"))?;
-    // `mysqld`, `postgresql@15-main`, `postgresql-16`.
-    let own = matches!(
+    // Matches names such as `mysqld`, `postgresql@15-main` and `postgresql-16`.
+    let is_application = matches!(
         unit.strip_suffix(".service")?
             .strip_prefix(service)?
             .as_bytes(),
         [] | [b'd'] | [b'@', ..] | [b'-', b'0'..=b'9', ..]
     );
-    own.then_some(unit)
+    is_application.then_some(unit)
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_the_application_s_own_units_are_stopped() {
-        let unit = |groups| super::unit_of(groups, "postgresql");
+    fn only_application_units_are_matched() {
+        let unit = |cgroups| super::application_unit(cgroups, "postgresql");
         assert_eq!(
             unit("0::/system.slice/system-postgresql.slice/postgresql@15-main.service"),
             Some("postgresql@15-main.service")
@@ -385,7 +400,7 @@ mod tests {
             Some("postgresql-16.service")
         );
         assert_eq!(
-            super::unit_of("0::/system.slice/mysqld.service", "mysql"),
+            super::application_unit("0::/system.slice/mysqld.service", "mysql"),
             Some("mysqld.service")
         );
         assert_eq!(unit("0::/system.slice/postgresql-backup.service"), None);

@@ -1,14 +1,15 @@
-//! What an operator asks of a module's engines: the one of the directory that is named, else all, and their answers as one.
+//! Sends operator requests to a module's engines, either to the one of a named directory or to all,
+//! and merges their responses.
 
 use super::super::node::Node;
 use super::{repair, usage};
 use crate::config::Module;
 use fsrepl::node::api::{
-    Confirmed, Exported, Kept, Request, Status, Synced, Together, VerifyRequest, VerifyStatus,
-    VerifyStopped, Waived,
+    Confirmed, ConflictCopies, ExportResponse, MergeResponses, Request, Status, SyncResponse,
+    VerifyRequest, VerifyStatus, VerifyStopped, WaiveResponse,
 };
 use fsrepl::node::estimate::Estimate;
-use fsrepl::node::{control, keeping};
+use fsrepl::node::{conflict_commands, control};
 use fsrepl::report::{Failure, FailureKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,63 +17,68 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
-/// One directory's.
+/// The engine of one directory.
 struct DirectoryEngine<'a> {
     directory: &'a str,
     path: &'a Path,
     name: String,
 }
 
-/// The engines that are asked, and how.
+/// The engines that receive a request, and the settings for calling them.
 struct Engines<'a> {
     run: &'a Path,
-    patience: Duration,
+    timeout: Duration,
     all: Vec<DirectoryEngine<'a>>,
 }
 
-/// Asks the engines of `module` on this node; `only`: the one of that directory, by its name or its path.
-pub fn ask(
+/// Sends `request` to the engines of `module` on this node. `only` selects one directory by name or
+/// path.
+pub fn call_engines(
     node: &Node,
     module: &Module,
     request: &Request,
     only: Option<&str>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Value, Failure> {
     let engines = Engines {
-        run: &node.home.run,
-        patience,
-        all: chosen(module, only)?,
+        run: &node.paths.run,
+        timeout,
+        all: select_engines(module, only)?,
     };
     match request {
-        Request::Status {} => engines.together::<Status>(request),
-        Request::Sync {} => engines.together::<Synced>(request),
-        Request::Estimate {} => engines.together::<Estimate>(request),
+        Request::Status {} => engines.call_and_merge::<Status>(request),
+        Request::Sync {} => engines.call_and_merge::<SyncResponse>(request),
+        Request::Estimate {} => engines.call_and_merge::<Estimate>(request),
         Request::Resync { full: true } => engines.verify(VerifyRequest::full_resync()),
-        Request::Resync { .. } => engines.together::<Confirmed>(request),
-        Request::Kept {} => engines.together::<Kept>(request),
-        Request::VerifyLook {} => engines.together::<VerifyStatus>(request),
-        Request::VerifyStop {} => engines.together::<VerifyStopped>(request),
+        Request::Resync { .. } => engines.call_and_merge::<Confirmed>(request),
+        Request::ListConflictCopies {} => engines.call_and_merge::<ConflictCopies>(request),
+        Request::VerifyPoll {} => engines.call_and_merge::<VerifyStatus>(request),
+        Request::VerifyStop {} => engines.call_and_merge::<VerifyStopped>(request),
         Request::Verify(request) => engines.verify(*request),
-        Request::KeptWaive { .. } => engines.together::<Waived>(request),
-        Request::KeptRemove { .. } => engines.first::<Confirmed>(request),
-        Request::KeptExport { .. } => engines.first::<Exported>(request),
-        // What decides about an engine.
+        Request::KeptWaive { .. } => engines.call_and_merge::<WaiveResponse>(request),
+        Request::KeptRemove { .. } => engines.call_until_found::<Confirmed>(request),
+        Request::KeptExport { .. } => engines.call_until_found::<ExportResponse>(request),
+        // The remaining requests control the engine and are reserved for the daemon.
         _ => Err(usage(
-            "cannot ask the engine that",
-            "it is the daemon's business",
+            "cannot send this request to the engine",
+            "it is reserved for the daemon",
             "",
         )),
     }
 }
 
-/// What the engines say of themselves.
-pub fn status(node: &Node, module: &Module, patience: Duration) -> Option<Status> {
-    serde_json::from_value(ask(node, module, &Request::Status {}, None, patience).ok()?).ok()
+/// Returns the merged status of the engines, or `None` if one does not respond.
+pub fn status(node: &Node, module: &Module, timeout: Duration) -> Option<Status> {
+    serde_json::from_value(call_engines(node, module, &Request::Status {}, None, timeout).ok()?)
+        .ok()
 }
 
-fn chosen<'a>(module: &'a Module, only: Option<&str>) -> Result<Vec<DirectoryEngine<'a>>, Failure> {
+fn select_engines<'a>(
+    module: &'a Module,
+    only: Option<&str>,
+) -> Result<Vec<DirectoryEngine<'a>>, Failure> {
     let mut all = Vec::new();
-    for (replicate, name) in module.replicate.iter().zip(module.engines()) {
+    for (replicate, name) in module.replicate.iter().zip(module.engine_names()) {
         if only.is_none_or(|only| only == replicate.name || replicate.directory == Path::new(only))
         {
             all.push(DirectoryEngine {
@@ -88,17 +94,17 @@ fn chosen<'a>(module: &'a Module, only: Option<&str>) -> Result<Vec<DirectoryEng
             .iter()
             .map(|replicate| replicate.name.as_str())
             .collect();
-        let (why, cure) = match only {
+        let (reason, advice) = match only {
             Some(only) => (
                 format!("{} has no directory {only}", module.name),
-                format!("name one of: {}", names.join(", ")),
+                format!("specify one of: {}", names.join(", ")),
             ),
             None => (
-                format!("{} replicates nothing", module.name),
-                "name a mirror".to_owned(),
+                format!("{} has no replicated directories", module.name),
+                "specify a mirror module".to_owned(),
             ),
         };
-        return Err(usage("cannot ask its engine", why, &cure));
+        return Err(usage("cannot query the engine", reason, &advice));
     }
     Ok(all)
 }
@@ -109,85 +115,88 @@ impl Engines<'_> {
         engine: &DirectoryEngine<'_>,
         request: &Request,
     ) -> Result<A, Failure> {
-        match control::call(self.run, &engine.name, request, self.patience) {
-            // What is kept lies there whether an engine runs or not.
+        match control::call(self.run, &engine.name, request, self.timeout) {
+            // Conflict copies can be accessed without a running engine.
             Err(failure) if failure.kind == FailureKind::Unreachable => match request {
-                Request::Kept {} | Request::KeptRemove { .. } | Request::KeptExport { .. } => {
-                    control::understand(
-                        &engine.name,
-                        keeping::answer_offline(engine.path, request)?,
-                    )
-                }
+                Request::ListConflictCopies {}
+                | Request::KeptRemove { .. }
+                | Request::KeptExport { .. } => control::decode_response(
+                    &engine.name,
+                    conflict_commands::handle_offline(engine.path, request)?,
+                ),
                 _ => {
-                    let cure = format!(
+                    let advice = format!(
                         "start it with `understudy start {}`",
                         engine.name.split(':').next().unwrap_or_default()
                     );
                     Err(Failure {
-                        why: "its engine does not run there".into(),
-                        cure,
+                        reason: "its engine is not running on that node".into(),
+                        hint: advice,
                         ..failure
                     })
                 }
             },
-            answer => answer,
+            response => response,
         }
     }
 
-    /// One engine's answer as it is, those of several as one.
-    fn together<A: Together + Serialize + DeserializeOwned>(
+    /// Returns a single engine's response unchanged, or the merged responses of several.
+    fn call_and_merge<A: MergeResponses + Serialize + DeserializeOwned>(
         &self,
         request: &Request,
     ) -> Result<Value, Failure> {
         if let [engine] = self.all.as_slice() {
             return Ok(json!(self.call::<A>(engine, request)?));
         }
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for engine in &self.all {
             let named = |failure: Failure| Failure {
-                why: format!("{} (directory {})", failure.why, engine.directory),
+                reason: format!("{} (directory {})", failure.reason, engine.directory),
                 ..failure
             };
-            answers.push((
+            responses.push((
                 engine.directory.to_owned(),
                 self.call::<A>(engine, request).map_err(named)?,
             ));
         }
-        Ok(json!(A::together(answers)))
+        Ok(json!(A::merge(responses)))
     }
 
     /// Starts a verify in every directory.
     fn verify(&self, mut request: VerifyRequest) -> Result<Value, Failure> {
-        // The limit applies to all directories together; 0 is no limit.
+        // The limit applies to all directories together. 0 means unlimited.
         if request.max_rate != 0 {
             request.max_rate = (request.max_rate / self.all.len() as u64).max(1);
         }
         request.wait_for_release = request.repair && self.all.len() > 1;
         if !request.wait_for_release {
-            return self.together::<VerifyStatus>(&Request::Verify(request));
+            return self.call_and_merge::<VerifyStatus>(&Request::Verify(request));
         }
         let mut repair = repair::Repair::new(self.run);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for engine in &self.all {
             let status = self.call::<VerifyStatus>(engine, &Request::Verify(request))?;
             repair.add(&engine.name);
-            answers.push((engine.directory.to_owned(), status));
+            responses.push((engine.directory.to_owned(), status));
         }
         repair.coordinate()?;
-        Ok(json!(VerifyStatus::together(answers)))
+        Ok(json!(VerifyStatus::merge(responses)))
     }
 
-    /// From the directory that keeps it.
-    fn first<A: Serialize + DeserializeOwned>(&self, request: &Request) -> Result<Value, Failure> {
+    /// Returns the response of the first engine that has the requested conflict copy.
+    fn call_until_found<A: Serialize + DeserializeOwned>(
+        &self,
+        request: &Request,
+    ) -> Result<Value, Failure> {
         let mut last = None;
         for engine in &self.all {
             match self.call::<A>(engine, request) {
-                Ok(answer) => return Ok(json!(answer)),
-                // It keeps nothing of that name.
+                Ok(response) => return Ok(json!(response)),
+                // This directory has no conflict copy of that name.
                 Err(failure) if failure.kind == FailureKind::Failed => last = Some(failure),
                 Err(failure) => return Err(failure),
             }
         }
-        Err(last.unwrap_or_else(|| usage("cannot do that", "there is no engine", "")))
+        Err(last.unwrap_or_else(|| usage("cannot handle the request", "there is no engine", "")))
     }
 }

@@ -1,10 +1,10 @@
-//! What the command line asks for: answered here, or carried to the node that it concerns.
+//! Handles operator requests, either on this node or by forwarding them to the affected node.
 
 mod commands;
 mod config;
 pub mod create;
 mod engines;
-mod first;
+mod first_start;
 mod repair;
 pub mod status;
 
@@ -12,9 +12,9 @@ pub use status::redact;
 
 pub(super) use engines::status as engine_status;
 
-use super::node::{Handle, Node};
+use super::node::{ModuleHandle, Node};
 use crate::NodeId;
-use crate::api::{Events, Forwarded, Log, Pong, Request, SCHEMA, ToEngine};
+use crate::api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
 use crate::login::Users;
 use crate::net::Message;
 use fsrepl::node::api::Confirmed;
@@ -26,93 +26,106 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-/// A refusal in the present state.
-pub(super) fn refused(what: impl Into<String>, why: impl Into<String>, cure: &str) -> Failure {
-    Failure::new(FailureKind::Refused, what, why, cure)
+/// Builds the failure for a request that is refused in the current state.
+pub(super) fn refused(
+    operation: impl Into<String>,
+    reason: impl Into<String>,
+    hint: &str,
+) -> Failure {
+    Failure::new(FailureKind::Refused, operation, reason, hint)
 }
 
-/// A word that makes no sense.
-pub(super) fn usage(what: impl Into<String>, why: impl Into<String>, cure: &str) -> Failure {
-    Failure::new(FailureKind::Usage, what, why, cure)
+/// Builds the failure for an invalid request.
+pub(super) fn usage(
+    operation: impl Into<String>,
+    reason: impl Into<String>,
+    hint: &str,
+) -> Failure {
+    Failure::new(FailureKind::Usage, operation, reason, hint)
 }
 
-/// From the local command line: goes where it belongs.
-pub fn answer(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
+/// Handles a request from the local command line, routing it to the affected nodes.
+pub fn dispatch(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
     wait_loaded(node, &request)?;
-    if let Some(order) = request.order() {
-        return say(commands::everywhere(node, &request, order)?);
+    if let Some(command) = request.module_command() {
+        return to_json(commands::route_command(node, &request, command)?);
     }
     if let Some(name) = request.node() {
-        return on(node, node_named(node, name)?, &request);
+        return handle_on(node, find_node(node, name)?, &request);
     }
     match request {
-        Request::Engine(to) => to_engine(node, to),
-        Request::FirstLook {
+        Request::Engine(to) => route_engine_request(node, to),
+        Request::InspectFirstStart {
             module,
             node: target,
-        } => say(first::everywhere(node, &module, target.as_deref())?),
-        Request::ConfigDiff { node: only } => say(config::diff(node, only.as_deref())?),
+        } => to_json(first_start::inspect(node, &module, target.as_deref())?),
+        Request::ConfigDiff { node: only } => to_json(config::diff(node, only.as_deref())?),
         Request::ConfigPush {
             node: only,
             dry_run,
-        } => say(config::push(node, only.as_deref(), dry_run)?),
-        Request::ConfigFacts {} => say(config::compare(node)?),
+        } => to_json(config::push(node, only.as_deref(), dry_run)?),
+        Request::ConfigFacts {} => to_json(config::compare(node)?),
         Request::NodeReplace {
             node: name,
             dry_run,
-        } => say(config::replace_everywhere(node, &name, dry_run)?),
-        other => here(node, other),
+        } => to_json(config::replace_node(node, &name, dry_run)?),
+        other => handle_local(node, other),
     }
 }
 
-/// A daemon answers before it has loaded its modules, so that a second one finds the socket taken; what concerns modules waits.
+/// Waits until the modules are loaded, except for a ping. The daemon serves its socket before that,
+/// so that a second daemon finds the socket in use.
 fn wait_loaded(node: &Node, request: &Request) -> Result<(), Failure> {
     if matches!(request, Request::Ping {}) || node.wait_loaded() {
         return Ok(());
     }
-    let why = format!("the daemon of {} is still starting", node.name());
+    let reason = format!("the daemon of {} is still starting", node.name());
     Err(refused(
         format!("cannot {}", request.verb()),
-        why,
+        reason,
         "try again in a few seconds",
     ))
 }
 
-fn say(answer: impl Serialize) -> Result<Value, Failure> {
-    Ok(json!(answer))
+fn to_json(response: impl Serialize) -> Result<Value, Failure> {
+    Ok(json!(response))
 }
 
-/// On this node, whoever asks.
-pub fn here(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
+/// Handles a request on this node, whatever its origin.
+pub fn handle_local(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
     wait_loaded(node, &request)?;
-    if let Some(order) = request.order() {
-        return say(commands::here(node, &request, order)?);
+    if let Some(command) = request.module_command() {
+        return to_json(commands::run_local(node, &request, command)?);
     }
     match request {
-        Request::Status { module } => say(status::whole(node, module.as_deref())),
-        Request::Engine(to) => engine_here(node, &to),
-        Request::PutBack {
+        Request::Status { module } => to_json(status::full_status(node, module.as_deref())),
+        Request::Engine(to) => handle_engine_request(node, &to),
+        Request::RestoreSnapshot {
             module, dry_run, ..
-        } => say(commands::put_back(node, &module, dry_run)?),
-        Request::FirstHere { module } => say(first::here(node, &module)?),
-        Request::ModulePrepare(new) => say(create::prepare(node, &new)?),
-        Request::Log(asked) => say(log(node, &asked)?),
-        Request::Reload {} => say(config::reload(node)?),
-        Request::ConfigPack {} => say(config::pack(node)?),
-        Request::ConfigUnpack { files } => say(config::unpack(node, &files)?),
-        Request::ConfigFactsHere {} => say(config::facts(node)),
+        } => to_json(commands::restore_snapshot(node, &module, dry_run)?),
+        Request::SummarizeLocalData { module } => {
+            to_json(first_start::summarize_local(node, &module)?)
+        }
+        Request::ModulePrepare(new) => to_json(create::prepare(node, &new)?),
+        Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
+        Request::Reload {} => to_json(config::reload(node)?),
+        Request::ConfigPack {} => to_json(config::pack(node)?),
+        Request::ConfigUnpack { files } => to_json(config::unpack(node, &files)?),
+        Request::ConfigFactsHere {} => to_json(config::local_facts(node)),
         Request::NodeReplaced { node: name, serial } => {
-            say(config::replace_here(node, &name, serial)?)
+            to_json(config::record_replacement(node, &name, serial)?)
         }
-        Request::Support { .. } => say(status::support(node)),
-        Request::Whose { module, client } => say(commands::whose(node, &module, client)?),
-        Request::Shutdown {} => say(commands::shutdown(node)?),
-        Request::Console {} => say(commands::console(node)?),
+        Request::Support { .. } => to_json(status::support_bundle(node)),
+        Request::Whose { module, client } => {
+            to_json(commands::find_client_owners(node, &module, client)?)
+        }
+        Request::Shutdown {} => to_json(commands::shutdown(node)?),
+        Request::Console {} => to_json(commands::create_console_link(node)?),
         Request::Users { text } => {
-            take_users(node, &text)?;
-            say(Confirmed { schema: SCHEMA })
+            receive_users(node, &text)?;
+            to_json(Confirmed { schema: SCHEMA })
         }
-        Request::Ping {} => say(Pong {
+        Request::Ping {} => to_json(Pong {
             schema: SCHEMA,
             node: node.name().to_owned(),
             version: node.version.clone(),
@@ -120,101 +133,106 @@ pub fn here(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
             config_digest: node.digest.read().clone(),
         }),
         other => Err(usage(
-            format!("cannot answer `{}`", other.verb()),
-            "only a command line may ask that",
-            "ask the daemon of this node",
+            format!("cannot handle `{}`", other.verb()),
+            "it is accepted only from the local command line",
+            "send it to the daemon of the local node",
         )),
     }
 }
 
-fn take_users(node: &Node, text: &str) -> Result<(), Failure> {
-    let failed = |why: String| {
+fn receive_users(node: &Node, text: &str) -> Result<(), Failure> {
+    let failed = |cause: String| {
         Failure::new(
             FailureKind::Failed,
-            "cannot keep the console's users",
-            why,
-            "see the configuration directory",
+            "cannot store the console's users",
+            cause,
+            "check the configuration directory",
         )
     };
-    let users: Users = serde_json::from_str(text).map_err(|why| failed(why.to_string()))?;
+    let users: Users = serde_json::from_str(text).map_err(|cause| failed(cause.to_string()))?;
     node.console
-        .told(&node.config, users)
-        .map_err(|why| failed(why.to_string()))
+        .merge_users(&node.config, users)
+        .map_err(|cause| failed(cause.to_string()))
 }
 
-/// Tells the other nodes the console's users. Those that could not be told; they are told when they are back.
-pub fn tell_users(node: &Arc<Node>) -> Vec<String> {
+/// Sends the console's users to the other nodes. Returns the names of those that could not be
+/// updated, which are retried later.
+pub fn push_users(node: &Arc<Node>) -> Vec<String> {
     let request = Request::Users {
         text: json!(node.console.users()).to_string(),
     };
-    node.console.untold.store(false, SeqCst);
+    node.console.needs_push.store(false, SeqCst);
     let others = node
         .cluster
         .nodes
         .iter()
-        .filter(|member| member.id != node.me);
+        .filter(|member| member.id != node.local_id);
     let missing: Vec<String> = others
-        .filter(|member| ask::<Confirmed>(node, member.id, &request).is_err())
+        .filter(|member| call_node::<Confirmed>(node, member.id, &request).is_err())
         .map(|member| member.name.clone())
         .collect();
-    node.console.untold.fetch_or(!missing.is_empty(), SeqCst);
+    node.console
+        .needs_push
+        .fetch_or(!missing.is_empty(), SeqCst);
     missing
 }
 
-/// Events of a module on this node: the last `count`, or those after number `after`, waited for at most `wait_ms`.
-fn log(node: &Node, asked: &Log) -> Result<Events, Failure> {
-    let Some(log) = node.status_store.log(&asked.module) else {
-        return Err(unknown(node, &asked.module));
+/// Returns a module's events on this node: the last `count`, or those after number `after`, waiting
+/// up to `wait_ms` for them.
+fn read_log(node: &Node, log_request: &LogRequest) -> Result<LogResponse, Failure> {
+    let Some(log) = node.status_store.log(&log_request.module) else {
+        return Err(unknown_module(node, &log_request.module));
     };
-    let count = asked.count.unwrap_or(50).min(1000) as usize;
-    let events = match asked.after {
+    let count = log_request.count.unwrap_or(50).min(1000) as usize;
+    let events = match log_request.after {
         Some(after) => log.follow(
             after,
             count,
-            Duration::from_millis(asked.wait_ms).min(Duration::from_secs(30)),
+            Duration::from_millis(log_request.wait_ms).min(Duration::from_secs(30)),
         ),
-        None => log.tail(count).map_err(|why| {
+        None => log.tail(count).map_err(|err| {
             Failure::new(
                 FailureKind::Failed,
                 "cannot read the log",
-                why.to_string(),
+                err.to_string(),
                 "",
             )
         })?,
     };
-    Ok(Events {
+    Ok(LogResponse {
         schema: SCHEMA,
         position: log.position(),
         events,
     })
 }
 
-/// For one request to another node: an engine there may have to end a session.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout of a request to another node, where an engine may have to close a session first.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// There is no such module.
-pub fn unknown(node: &Node, module: &str) -> Failure {
+/// Builds the failure for an unknown module.
+pub fn unknown_module(node: &Node, module: &str) -> Failure {
     let known: Vec<String> = node.modules.read().keys().cloned().collect();
-    let cure = if known.is_empty() {
-        "make one with `understudy module create`".to_owned()
+    let hint = if known.is_empty() {
+        "create one with `understudy module create`".to_owned()
     } else {
-        format!("name one of: {}", known.join(", "))
+        format!("specify one of: {}", known.join(", "))
     };
     Failure::new(
         FailureKind::Usage,
-        format!("cannot do that with {module}"),
-        format!("{} runs no module of that name", node.name()),
-        cure,
+        format!("cannot use module {module}"),
+        format!("{} has no module of that name", node.name()),
+        hint,
     )
 }
 
-/// The module as this node runs it.
-pub fn handle(node: &Node, module: &str) -> Result<Handle, Failure> {
-    node.module(module).ok_or_else(|| unknown(node, module))
+/// Returns the handle of a module on this node.
+pub fn find_module(node: &Node, module: &str) -> Result<ModuleHandle, Failure> {
+    node.module(module)
+        .ok_or_else(|| unknown_module(node, module))
 }
 
-/// A node by its name.
-pub fn node_named(node: &Node, name: &str) -> Result<NodeId, Failure> {
+/// Resolves a node name.
+pub fn find_node(node: &Node, name: &str) -> Result<NodeId, Failure> {
     node.cluster
         .node(name)
         .map(|found| found.id)
@@ -226,66 +244,77 @@ pub fn node_named(node: &Node, name: &str) -> Result<NodeId, Failure> {
                 .map(|node| node.name.as_str())
                 .collect();
             usage(
-                "cannot do that",
+                "invalid node name",
                 format!("the cluster has no node {name}"),
-                &format!("name one of: {}", names.join(", ")),
+                &format!("specify one of: {}", names.join(", ")),
             )
         })
 }
 
-/// Asks another node.
-pub fn ask<A: DeserializeOwned>(node: &Node, to: NodeId, request: &Request) -> Result<A, Failure> {
-    ask_within(node, to, request, PATIENCE)
-}
-
-/// The same, which may not take longer than that.
-pub fn ask_within<A: DeserializeOwned>(
+/// Sends a request to another node and waits for the response.
+pub fn call_node<A: DeserializeOwned>(
     node: &Node,
     to: NodeId,
     request: &Request,
-    patience: Duration,
+) -> Result<A, Failure> {
+    call_node_with_timeout(node, to, request, REQUEST_TIMEOUT)
+}
+
+/// Like [`call_node`], with an explicit timeout.
+pub fn call_node_with_timeout<A: DeserializeOwned>(
+    node: &Node,
+    to: NodeId,
+    request: &Request,
+    timeout: Duration,
 ) -> Result<A, Failure> {
     let name = node.cluster.name_of(to);
-    let what = format!("cannot ask {name}");
+    let operation = format!("cannot query {name}");
     let Some(client) = node.clients.get(&to) else {
-        return Err(usage(what, "it is this node", ""));
+        return Err(usage(operation, "it is this node", ""));
     };
-    let said = json!(request);
+    let encoded = json!(request);
     let message = Message::Operator {
-        verb: said["verb"].as_str().unwrap_or_default().to_owned(),
-        args: said["args"].to_string(),
+        verb: encoded["verb"].as_str().unwrap_or_default().to_owned(),
+        args: encoded["args"].to_string(),
     };
-    let bytes = client.call(&message.encode(), patience).map_err(|why| {
-        let cure = "look whether its daemon runs and whether its addresses can be reached";
+    let bytes = client.call(&message.encode(), timeout).map_err(|cause| {
+        let hint = "check that its daemon is running and that its addresses are reachable";
         Failure::new(
             FailureKind::Unreachable,
-            what.clone(),
-            why.to_string(),
-            cure,
+            operation.clone(),
+            cause.to_string(),
+            hint,
         )
     })?;
-    let odd = |why: String| {
+    let invalid_response = |cause: String| {
         Failure::new(
             FailureKind::Failed,
-            what.clone(),
-            why,
+            operation.clone(),
+            cause,
             "use the same version of understudy on all nodes",
         )
     };
-    match Message::decode(&bytes).map_err(|why| odd(why.to_string()))? {
-        Message::Result(text) => serde_json::from_str(&text).map_err(|why| odd(why.to_string())),
+    match Message::decode(&bytes).map_err(|cause| invalid_response(cause.to_string()))? {
+        Message::Result(text) => {
+            serde_json::from_str(&text).map_err(|cause| invalid_response(cause.to_string()))
+        }
         Message::Failure {
             exit,
-            what,
-            why,
-            cure,
-        } => Err(Failure::new(kind(exit), what, why, cure)),
-        Message::Error { reason, .. } => Err(odd(reason)),
-        _ => Err(odd("its answer makes no sense".into())),
+            operation,
+            reason: cause,
+            hint,
+        } => Err(Failure::new(
+            kind_from_exit_code(exit),
+            operation,
+            cause,
+            hint,
+        )),
+        Message::Error { reason, .. } => Err(invalid_response(reason)),
+        _ => Err(invalid_response("its response is invalid".into())),
     }
 }
 
-fn kind(exit: u8) -> FailureKind {
+fn kind_from_exit_code(exit: u8) -> FailureKind {
     use FailureKind::{Differs, Failed, Refused, TimedOut, Unreachable, Usage};
     [Failed, Usage, Refused, TimedOut, Differs, Unreachable]
         .into_iter()
@@ -293,58 +322,58 @@ fn kind(exit: u8) -> FailureKind {
         .unwrap_or(Failed)
 }
 
-/// On a node: this one or another.
-pub fn on(node: &Arc<Node>, to: NodeId, request: &Request) -> Result<Value, Failure> {
-    if to == node.me {
-        here(node, request.clone())
+/// Handles a request on node `to`, which may be this one.
+pub fn handle_on(node: &Arc<Node>, to: NodeId, request: &Request) -> Result<Value, Failure> {
+    if to == node.local_id {
+        handle_local(node, request.clone())
     } else {
-        ask(node, to, request)
+        call_node(node, to, request)
     }
 }
 
-/// Where the module serves; none: nowhere that is known.
-pub fn leader(node: &Node, module: &str) -> Option<NodeId> {
-    let leads = |state: &str| matches!(state, "PRIM" | "ALONE" | "UP");
+/// Returns the node that serves the module, or `None` if none is known.
+pub fn find_primary(node: &Node, module: &str) -> Option<NodeId> {
+    let is_serving = |state: &str| matches!(state, "PRIM" | "ALONE" | "UP");
     if node
         .status_store
-        .own(module)
-        .is_some_and(|shown| leads(&shown.state))
+        .local_snapshot(module)
+        .is_some_and(|status_entry| is_serving(&status_entry.state))
     {
-        return Some(node.me);
+        return Some(node.local_id);
     }
     let others = node.clients.keys().copied();
     others.into_iter().find(|&id| {
-        node.status_store.other(id).is_some_and(|other| {
+        node.status_store.remote_status(id).is_some_and(|other| {
             other
                 .modules
                 .get(module)
-                .is_some_and(|shown| leads(&shown.snapshot.state))
+                .is_some_and(|status_entry| is_serving(&status_entry.snapshot.state))
         })
     })
 }
 
-/// Asks the engine of a module on the node that is named, else where it leads.
-pub fn to_engine(node: &Arc<Node>, to: ToEngine) -> Result<Value, Failure> {
-    let place = match &to.node {
-        Some(name) => node_named(node, name)?,
-        None => leader(node, &to.module).unwrap_or(node.me),
+/// Sends a request to a module's engines on the specified node, or by default on the primary.
+pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value, Failure> {
+    let target = match &to.node {
+        Some(name) => find_node(node, name)?,
+        None => find_primary(node, &to.module).unwrap_or(node.local_id),
     };
-    on(node, place, &Request::Engine(to))
+    handle_on(node, target, &Request::Engine(to))
 }
 
-/// Asks the engine of a module on this node.
-pub fn engine_here(node: &Node, to: &ToEngine) -> Result<Value, Failure> {
-    let module = handle(node, &to.module)?.module;
-    let answer = engines::ask(
+/// Sends a request to a module's engines on this node.
+pub fn handle_engine_request(node: &Node, to: &EngineRequest) -> Result<Value, Failure> {
+    let module = find_module(node, &to.module)?.module;
+    let response = engines::call_engines(
         node,
         &module,
         &to.request,
         to.directory.as_deref(),
-        PATIENCE,
+        REQUEST_TIMEOUT,
     )?;
-    Ok(json!(Forwarded {
+    Ok(json!(EngineResponse {
         schema: SCHEMA,
         node: node.name().to_owned(),
-        answer
+        answer: response
     }))
 }

@@ -61,8 +61,8 @@ impl Repair {
             .spawn(move || self.release_when_ready())
             .map(drop)
             .map_err(|err| {
-                let (what, cause) = ("cannot start the repair", err.to_string());
-                Failure::new(FailureKind::Failed, what, cause, "try again")
+                let (operation, cause) = ("cannot start the repair", err.to_string());
+                Failure::new(FailureKind::Failed, operation, cause, "try again")
             })
     }
 
@@ -79,7 +79,7 @@ impl Repair {
     }
 
     fn phase(&self, engine: &str) -> VerifyPhase {
-        control::call(&self.run, engine, &Request::VerifyLook {}, REQUEST_TIMEOUT)
+        control::call(&self.run, engine, &Request::VerifyPoll {}, REQUEST_TIMEOUT)
             .map_or(VerifyPhase::Failed, |status: VerifyStatus| status.phase)
     }
 

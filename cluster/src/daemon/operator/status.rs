@@ -1,22 +1,24 @@
-//! What `status` says: everything on the status store, as one answer. The same for who does not look: people are told of what their modules have
-//! come to, by the node that serves, or the first that is heard where nobody does. And for who helps: what is to be seen of this node
-//! without anything secret, no keys, no variables of modules, no data.
+//! Builds the cluster status, the support bundle and the health notifications.
+//!
+//! The status is assembled from the status store. Notifications about a module are sent by the node
+//! that serves it, or by the first reachable node if none does. The support bundle contains no
+//! secrets: no keys, module variables or application data.
 
-use super::super::node::{Handle, Node};
-use crate::api::status::{Address, ClusterStatus, OnNode, Standing};
-use crate::api::{Bundle, Forwarded, SCHEMA, TextFile, ToEngine, status as api};
+use super::super::node::{ModuleHandle, Node};
+use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
+use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, TextFile, status as api};
 use crate::config::ModuleKind;
-use crate::daemon::mailbox::{Shown, Snapshot, rfc3339};
+use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, rfc3339};
 use crate::daemon::node;
 use crate::failover::Readiness;
+use crate::health::incidents::IncidentDebouncer;
+use crate::health::{HealthSummary, evaluate};
 use crate::heartbeat::Presence;
-use crate::notify::Notice;
-use crate::verdict::news::Telling;
-use crate::verdict::{Verdict, judge};
-use crate::{NodeId, verdict};
-use fsrepl::kept::consistent;
-use fsrepl::node::api::{Kept, KeptTree, Lag, Request};
-use fsrepl::node::keeping;
+use crate::notify::Notification;
+use crate::{NodeId, health};
+use fsrepl::conflict_copy::snapshot;
+use fsrepl::node::api::{ConflictCopies, ConflictCopyInfo, Lag, Request};
+use fsrepl::node::conflict_commands;
 use fsrepl::node::options::Ack;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,39 +26,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
-/// An engine answers that from memory.
-const ENGINE: Duration = Duration::from_secs(2);
+/// Timeout for engine queries, which are answered from memory.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Everything, from memory: of what is kept, the newest.
-pub fn brief(node: &Node) -> ClusterStatus {
-    of(node, None, |handle, on_board| api::ModuleStatus {
-        kept: kept(node, handle, None),
-        ..shown(node, handle, on_board)
+/// Returns the status from memory, without querying engines. It lists only the newest conflict
+/// copies.
+pub fn cached_status(node: &Node) -> ClusterStatus {
+    build_status(node, None, |handle, stored| api::ModuleStatus {
+        kept: list_conflict_copies(node, handle, None),
+        ..module_status(node, handle, stored)
     })
 }
 
-/// What [`brief`] is made of, cheap to get: while it stays the same, that tells nothing new.
+/// A cheap fingerprint of the inputs of [`cached_status`]. While it is unchanged, so is the status.
 #[derive(PartialEq)]
-pub struct Sources {
+pub struct StatusFingerprint {
     changes: u64,
     nodes: Vec<api::NodeStatus>,
     farms: Vec<api::FarmOnNode>,
     warnings: Vec<api::Warning>,
-    /// For words that depend on the clock.
+    /// The current minute, because some messages depend on the clock.
     minute: u64,
 }
 
-pub fn sources(node: &Node) -> Sources {
+pub fn fingerprint(node: &Node) -> StatusFingerprint {
     let farms: Vec<_> = node.farms.lock().values().cloned().collect();
     let mut nodes = nodes(node);
-    steady(&mut nodes);
-    // A long silence is told anew each minute.
+    clear_jitter(&mut nodes);
+    // Cap the silence, so that a long one changes the fingerprint only once a minute.
     nodes
         .iter_mut()
         .flat_map(|node| &mut node.networks)
         .for_each(|network| network.silence_seconds = network.silence_seconds.min(60.0));
-    Sources {
-        changes: node.status_store.changes(),
+    StatusFingerprint {
+        changes: node.status_store.change_count(),
         nodes,
         farms: farms.iter().map(|farm| farm.status()).collect(),
         warnings: warnings(node),
@@ -64,8 +67,8 @@ pub fn sources(node: &Node) -> Sources {
     }
 }
 
-/// Takes away what moves while nothing changes.
-pub fn steady(nodes: &mut [api::NodeStatus]) {
+/// Zeroes the silence of networks that are up, which varies even when nothing changes.
+pub fn clear_jitter(nodes: &mut [api::NodeStatus]) {
     let up = nodes
         .iter_mut()
         .flat_map(|node| &mut node.networks)
@@ -75,41 +78,41 @@ pub fn steady(nodes: &mut [api::NodeStatus]) {
 
 fn warnings(node: &Node) -> Vec<api::Warning> {
     [
-        node::program(&node.home.program),
-        node::room(&node.home.state, &node.home.run),
+        node::outdated_daemon_warnings(&node.paths.program),
+        node::free_space_warnings(&node.paths.state, &node.paths.run),
     ]
     .concat()
 }
 
-/// Everything, or one module, as its engines say it.
-pub fn whole(node: &Node, only: Option<&str>) -> ClusterStatus {
-    of(node, only, |handle, on_board| {
-        let engine = engine_kept(node, handle);
-        let kept = kept(node, handle, engine.as_ref());
-        let local = engine.unwrap_or_else(|| offline_kept(handle));
-        let module = shown(node, handle, on_board);
+/// Returns the status of all modules, or of `only`, including details queried from the engines.
+pub fn full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
+    build_status(node, only, |handle, stored| {
+        let engine = query_conflict_copies(node, handle);
+        let copies = list_conflict_copies(node, handle, engine.as_ref());
+        let local = engine.unwrap_or_else(|| read_offline_copies(handle));
+        let module = module_status(node, handle, stored);
         api::ModuleStatus {
-            kept,
+            kept: copies,
             consistent: local.consistent,
             peer_consistent: peer_snapshot(node, &module),
             crash_consistent: local.crash_consistent,
-            lag: lag(node, handle, on_board),
+            lag: lag(node, handle, stored),
             ..module
         }
     })
 }
 
-fn of(
+fn build_status(
     node: &Node,
     only: Option<&str>,
-    module: impl Fn(&Handle, &Shown) -> api::ModuleStatus,
+    module: impl Fn(&ModuleHandle, &PeerStatus) -> api::ModuleStatus,
 ) -> ClusterStatus {
-    let (_, own) = node.status_store.all();
-    let handles: Vec<Handle> = node.modules.read().values().cloned().collect();
+    let (_, local_modules) = node.status_store.local_modules();
+    let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
     let wanted = handles
         .iter()
         .filter(|handle| only.is_none_or(|name| name == handle.module.name));
-    let mut whole = ClusterStatus {
+    let mut status = ClusterStatus {
         schema: SCHEMA,
         cluster: node.cluster.name.clone(),
         node: node.name().to_owned(),
@@ -117,88 +120,90 @@ fn of(
         config_digest: node.digest.read().clone(),
         modules: wanted
             .filter_map(|handle| {
-                own.get(&handle.module.name)
+                local_modules
+                    .get(&handle.module.name)
                     .map(|shown| module(handle, shown))
             })
             .collect(),
         nodes: nodes(node),
         quorum: quorum(node),
         warnings: warnings(node),
-        to_look_at: None,
+        findings: None,
     };
-    whole.to_look_at = Some(verdict::findings(&whole));
-    for module in &mut whole.modules {
-        module.verdict = Some(judge(module, &whole.quorum, SystemTime::now()));
+    status.findings = Some(health::findings(&status));
+    for module in &mut status.modules {
+        module.verdict = Some(evaluate(module, &status.quorum, SystemTime::now()));
     }
-    whole
+    status
 }
 
-/// What a module has come to, without asking anybody.
-pub fn judged(node: &Node, name: &str) -> Option<(api::ModuleStatus, Verdict)> {
+/// Returns a module's status and health summary from memory.
+pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, HealthSummary)> {
     let handle = node.module(name)?;
-    let module = shown(
+    let module = module_status(
         node,
         &handle,
-        &Shown {
+        &PeerStatus {
             facts: None,
-            snapshot: node.status_store.own(name)?,
+            snapshot: node.status_store.local_snapshot(name)?,
         },
     );
-    let verdict = judge(&module, &quorum(node), SystemTime::now());
-    Some((module, verdict))
+    let summary = evaluate(&module, &quorum(node), SystemTime::now());
+    Some((module, summary))
 }
 
 fn quorum(node: &Node) -> api::QuorumStatus {
     let quorum = node.quorum();
     api::QuorumStatus {
         kind: quorum.name().into(),
-        words: quorum.words().into(),
-        meant: Some(node.cluster.quorum.is_some() || node.cluster.fence.is_some()),
+        description: quorum.description().into(),
+        is_explicit: Some(node.cluster.quorum.is_some() || node.cluster.fence.is_some()),
     }
 }
 
-/// A daemon that has just started may get a node's status before the first heartbeat that counts: that node is not gone.
+/// Returns true if node `id` is reachable. A daemon that has just started may receive a node's
+/// status before its first valid heartbeat, and that node counts as reachable.
 fn is_reachable(node: &Node, id: NodeId) -> bool {
     match node
-        .beats
+        .heartbeats
         .get()
         .map_or(Presence::Unknown, |beats| beats.presence(id))
     {
-        Presence::Heard => true,
+        Presence::Reachable => true,
         Presence::Lost => false,
         Presence::Unknown => {
-            id == node.me
+            id == node.local_id
                 || node
                     .status_store
-                    .other(id)
-                    .is_some_and(|said| said.at.elapsed() < node.cluster.profile.promote)
+                    .remote_status(id)
+                    .is_some_and(|remote| remote.at.elapsed() < node.cluster.profile.promote)
         }
     }
 }
 
 fn nodes(node: &Node) -> Vec<api::NodeStatus> {
     let one = |id: NodeId, name: &str| {
-        let own = id == node.me;
-        let beats = node.beats.get();
+        let is_local = id == node.local_id;
+        let beats = node.heartbeats.get();
         let links = beats
-            .filter(|_| !own)
+            .filter(|_| !is_local)
             .map(|beats| beats.links(id))
             .unwrap_or_default();
-        let network = |link: &crate::net::beats::LinkView| api::NetworkStatus {
+        let network = |link: &crate::net::heartbeats::LinkView| api::NetworkStatus {
             network: link.network.into(),
             state: format!("{:?}", link.state).to_lowercase(),
             silence_seconds: link.silence.as_secs_f64(),
         };
-        let other = node.status_store.other(id);
+        let other = node.status_store.remote_status(id);
         api::NodeStatus {
             node: name.to_owned(),
             reachable: is_reachable(node, id),
-            version: if own {
+            version: if is_local {
                 Some(node.version.clone())
             } else {
                 other.as_ref().map(|other| other.version.clone())
             },
-            config_digest: if own {
+            config_digest: if is_local {
                 Some(node.digest.read().clone())
             } else {
                 other.map(|other| other.config_digest.clone())
@@ -213,23 +218,23 @@ fn nodes(node: &Node) -> Vec<api::NodeStatus> {
         .collect()
 }
 
-/// What is on the status store.
-fn shown(node: &Node, handle: &Handle, on_board: &Shown) -> api::ModuleStatus {
+/// Builds a module's status from the status store.
+fn module_status(node: &Node, handle: &ModuleHandle, stored: &PeerStatus) -> api::ModuleStatus {
     let module = &handle.module;
-    let snapshot = &on_board.snapshot;
+    let snapshot = &stored.snapshot;
     let mut value = api::ModuleStatus {
         name: module.name.clone(),
-        kind: kind(module.kind).to_owned(),
+        kind: kind_name(module.kind).to_owned(),
         node: node.name().to_owned(),
-        here: snapshot.here.clone(),
+        local: snapshot.here.clone(),
         nodes: module
             .nodes
             .iter()
-            .map(|&id| on_node(node, id, &module.name, on_board))
+            .map(|&id| module_on_node(node, id, &module.name, stored))
             .collect(),
         resync: snapshot.resync.clone(),
-        can_fail_over: can_fail_over(node, handle, on_board),
-        virtual_ips: addresses(node, handle, on_board),
+        can_fail_over: can_fail_over(node, handle, stored),
+        virtual_ips: addresses(node, handle, stored),
         served_until: node.status_store.served_until(&module.name).map(rfc3339),
         checks: snapshot.checks.clone(),
         failover: snapshot.failover_on,
@@ -243,9 +248,9 @@ fn shown(node: &Node, handle: &Handle, on_board: &Shown) -> api::ModuleStatus {
         farm: node.farm_status(&module.name),
         ..api::ModuleStatus::default()
     };
-    if let Some(there) = checks_elsewhere(node, &value) {
-        // What fails here may keep this node from taking over.
-        value.checks = there
+    if let Some(remote) = remote_checks(node, &value) {
+        // Include failing local checks, because they may prevent this node from taking over.
+        value.checks = remote
             .into_iter()
             .chain(
                 value
@@ -258,21 +263,26 @@ fn shown(node: &Node, handle: &Handle, on_board: &Shown) -> api::ModuleStatus {
     if value.can_fail_over.reason_code == "other_configuration" {
         for on in value.nodes.iter_mut().filter(|on| on.state == "SECOND") {
             on.readiness = Readiness::NotReady;
-            on.reason =
-                "has everything, but would run the module with another configuration".into();
+            on.reason = "in sync, but would run the module with a different configuration".into();
             on.reason_code = "other_configuration".into();
         }
     }
     value
 }
 
-/// Of the node that serves, unless this one does.
-fn checks_elsewhere(node: &Node, module: &api::ModuleStatus) -> Option<Vec<api::CheckStatus>> {
+/// Returns the checks of the serving node, or `None` if that is this node or there is none.
+fn remote_checks(node: &Node, module: &api::ModuleStatus) -> Option<Vec<api::CheckStatus>> {
     let name = &module
-        .leader()
-        .filter(|_| !module.on(node.name()).is_some_and(OnNode::leads))?
+        .primary()
+        .filter(|_| {
+            !module
+                .on_node(node.name())
+                .is_some_and(ModuleOnNode::is_primary)
+        })?
         .node;
-    let other = node.status_store.other(node.cluster.node(name)?.id)?;
+    let other = node
+        .status_store
+        .remote_status(node.cluster.node(name)?.id)?;
     let checks = &other.modules.get(&module.name)?.snapshot.checks;
     Some(
         checks
@@ -285,7 +295,7 @@ fn checks_elsewhere(node: &Node, module: &api::ModuleStatus) -> Option<Vec<api::
     )
 }
 
-fn kind(kind: ModuleKind) -> &'static str {
+fn kind_name(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::Mirror => "mirror",
         ModuleKind::Farm => "farm",
@@ -293,50 +303,50 @@ fn kind(kind: ModuleKind) -> &'static str {
     }
 }
 
-fn on_node(node: &Node, id: NodeId, module: &str, own: &Shown) -> OnNode {
-    let other = node.status_store.other(id);
+fn module_on_node(node: &Node, id: NodeId, module: &str, local: &PeerStatus) -> ModuleOnNode {
+    let other = node.status_store.remote_status(id);
     let reachable = is_reachable(node, id);
-    let snapshot = if id == node.me {
-        Some(&own.snapshot)
+    let snapshot = if id == node.local_id {
+        Some(&local.snapshot)
     } else {
         other
             .as_ref()
             .and_then(|other| Some(&other.modules.get(module)?.snapshot))
     };
-    let mut said_last = snapshot.map_or_else(
-        || Standing {
+    let mut last_reported = snapshot.map_or_else(
+        || ModuleState {
             state: "STOP".into(),
-            reason: "nothing is known of it".into(),
+            reason: "no status has been received".into(),
             reason_code: "unknown".into(),
-            ..Standing::default()
+            ..ModuleState::default()
         },
         |snapshot| snapshot.here.clone(),
     );
     if let (Some(snapshot), false) = (snapshot, reachable) {
-        said_last.readiness = Readiness::NotReady;
-        said_last.reason = format!("not heard; was {}: {}", snapshot.state, snapshot.reason);
-        said_last.reason_code = "unreachable".into();
+        last_reported.readiness = Readiness::NotReady;
+        last_reported.reason = format!("unreachable; was {}: {}", snapshot.state, snapshot.reason);
+        last_reported.reason_code = "unreachable".into();
     }
-    // What it runs, which need not be what its files say.
+    // Prefer the digest of the running configuration, which may differ from the files.
     let running = snapshot
         .map(|snapshot| snapshot.config.clone())
         .filter(|config| !config.is_empty());
-    let own_digest = || {
+    let local_digest = || {
         node.module(module)
             .map_or_else(String::new, |handle| handle.module.digest.clone())
     };
-    OnNode {
+    ModuleOnNode {
         node: node.cluster.name_of(id).to_owned(),
-        said_last,
+        last_reported,
         reachable,
-        silent_since: node.status_store.silent_since(id).map(rfc3339),
-        version: if id == node.me {
+        silent_since: node.status_store.unreachable_since(id).map(rfc3339),
+        version: if id == node.local_id {
             Some(node.version.clone())
         } else {
             other.as_ref().map(|other| other.version.clone())
         },
-        config_digest: if id == node.me {
-            Some(own_digest())
+        config_digest: if id == node.local_id {
+            Some(local_digest())
         } else {
             running.or_else(|| {
                 other
@@ -344,49 +354,50 @@ fn on_node(node: &Node, id: NodeId, module: &str, own: &Shown) -> OnNode {
                     .and_then(|other| other.digests.get(module).cloned())
             })
         },
-        alike: snapshot
-            .map(|snapshot| snapshot.alike.clone())
+        drift_digests: snapshot
+            .map(|snapshot| snapshot.drift_values.clone())
             .unwrap_or_default(),
     }
 }
 
-/// Of the node that serves, wherever that is, unless the other one knows that it could not.
-fn can_fail_over(node: &Node, handle: &Handle, own: &Shown) -> api::CanFailOver {
-    let leads = |shown: &Snapshot| matches!(shown.state.as_str(), "PRIM" | "ALONE");
+/// Returns the serving node's assessment, unless the other node reports that it could not obtain a
+/// grant.
+fn can_fail_over(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> api::CanFailOver {
+    let is_primary = |shown: &ModuleSnapshot| matches!(shown.state.as_str(), "PRIM" | "ALONE");
     let peer = handle
-        .peer_of(node.me)
-        .and_then(|id| node.status_store.other(id));
-    let there = peer.and_then(|other| {
+        .peer_of(node.local_id)
+        .and_then(|id| node.status_store.remote_status(id));
+    let remote = peer.and_then(|other| {
         other
             .modules
             .get(&handle.module.name)
             .map(|shown| shown.snapshot.clone())
     });
-    let (one, other) = match there {
-        Some(there) if leads(&there) && !leads(&own.snapshot) => {
-            (there, Some(own.snapshot.clone()))
+    let (one, other) = match remote {
+        Some(remote) if is_primary(&remote) && !is_primary(&local.snapshot) => {
+            (remote, Some(local.snapshot.clone()))
         }
-        there => (own.snapshot.clone(), there),
+        remote => (local.snapshot.clone(), remote),
     };
-    let cannot = other
-        .map(|other| other.can_fail_over)
-        .filter(|other| one.can_fail_over.now && other.reason_code == api::CanFailOver::CANNOT_ASK);
-    cannot.unwrap_or(one.can_fail_over)
+    let veto = other.map(|other| other.can_fail_over).filter(|other| {
+        one.can_fail_over.now && other.reason_code == api::CanFailOver::CANNOT_REQUEST
+    });
+    veto.unwrap_or(one.can_fail_over)
 }
 
-fn addresses(node: &Node, handle: &Handle, own: &Shown) -> Vec<Address> {
+fn addresses(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Vec<Address> {
     let addressed = |other: &super::super::status_store::RemoteStatus| {
         other
             .modules
             .get(&handle.module.name)
             .is_some_and(|shown| shown.snapshot.addressed)
     };
-    let holder = if own.snapshot.addressed {
-        Some(node.me)
+    let holder = if local.snapshot.addressed {
+        Some(node.local_id)
     } else {
         handle.module.nodes.iter().copied().find(|&id| {
             node.status_store
-                .other(id)
+                .remote_status(id)
                 .as_deref()
                 .is_some_and(addressed)
         })
@@ -401,151 +412,178 @@ fn addresses(node: &Node, handle: &Handle, own: &Shown) -> Vec<Address> {
     handle.module.virtual_ips.iter().map(one).collect()
 }
 
-fn lag(node: &Node, handle: &Handle, own: &Shown) -> Option<Lag> {
-    if !matches!(handle.module.ack, Ack::Fsync | Ack::Async) || own.snapshot.state != "PRIM" {
+fn lag(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Option<Lag> {
+    if !matches!(handle.module.ack, Ack::Fsync | Ack::Async) || local.snapshot.state != "PRIM" {
         return None;
     }
-    let counters = super::engines::status(node, &handle.module, ENGINE)?.counters;
+    let counters = super::engines::status(node, &handle.module, ENGINE_TIMEOUT)?.counters;
     Some(Lag {
         bytes: *counters.get("on_way_bytes")?,
         seconds: *counters.get("on_way_milliseconds")? as f64 / 1000.0,
     })
 }
 
-/// Wherever the module serves.
-pub fn lag_of_leader(node: &Node, name: &str) -> Option<Lag> {
-    let leader = node.cluster.node(&judged(node, name)?.0.leader()?.node)?.id;
-    let question = crate::api::Request::Status {
+/// Returns the replication lag of the module's primary, querying that node if it is remote.
+pub fn primary_lag(node: &Node, name: &str) -> Option<Lag> {
+    let primary = node
+        .cluster
+        .node(&module_health(node, name)?.0.primary()?.node)?
+        .id;
+    let request = crate::api::Request::Status {
         module: Some(name.to_owned()),
     };
-    let mut status = if leader == node.me {
-        whole(node, Some(name))
+    let mut status = if primary == node.local_id {
+        full_status(node, Some(name))
     } else {
-        super::ask_within(node, leader, &question, ENGINE).ok()?
+        super::call_node_with_timeout(node, primary, &request, ENGINE_TIMEOUT).ok()?
     };
     status.modules.pop()?.lag
 }
 
-/// What the engines on this node say is kept in their replicas.
-fn engine_kept(node: &Node, handle: &Handle) -> Option<Kept> {
+/// Queries the local engines for their conflict copies.
+fn query_conflict_copies(node: &Node, handle: &ModuleHandle) -> Option<ConflictCopies> {
     if handle.module.kind != ModuleKind::Mirror {
         return None;
     }
-    let answer = super::engines::ask(node, &handle.module, &Request::Kept {}, None, ENGINE).ok()?;
-    serde_json::from_value(answer).ok()
+    let response = super::engines::call_engines(
+        node,
+        &handle.module,
+        &Request::ListConflictCopies {},
+        None,
+        ENGINE_TIMEOUT,
+    )
+    .ok()?;
+    serde_json::from_value(response).ok()
 }
 
-/// On all its nodes, each with the node where it lies: this one's own word, and the last of the others.
-fn kept(node: &Node, handle: &Handle, engine: Option<&Kept>) -> Vec<KeptTree> {
+/// Lists the conflict copies on all nodes of the module, each labelled with its node. Remote
+/// entries are the last ones reported.
+fn list_conflict_copies(
+    node: &Node,
+    handle: &ModuleHandle,
+    engine: Option<&ConflictCopies>,
+) -> Vec<ConflictCopyInfo> {
     let on = |&id: &NodeId| {
         let name = &handle.module.name;
-        let told = || {
+        let reported = || {
             node.status_store
-                .other(id)
+                .remote_status(id)
                 .and_then(|other| Some(other.modules.get(name)?.snapshot.kept.clone()))
         };
-        let own = || {
+        let local = || {
             engine
                 .map(|engine| engine.kept.clone())
-                .or_else(|| Some(node.status_store.own(name)?.kept))
+                .or_else(|| Some(node.status_store.local_snapshot(name)?.kept))
         };
-        let trees = if id == node.me { own() } else { told() };
+        let copies = if id == node.local_id {
+            local()
+        } else {
+            reported()
+        };
         let name = node.cluster.name_of(id).to_owned();
-        // Names of files are data: a status goes to monitoring systems and into the support file.
-        trees
+        // Omit file names. They are application data, and the status reaches monitoring systems and
+        // support bundles.
+        copies
             .unwrap_or_default()
             .into_iter()
-            .map(move |tree| KeptTree {
+            .map(move |copy| ConflictCopyInfo {
                 node: Some(name.clone()),
                 newest_files: Vec::new(),
-                ..tree
+                ..copy
             })
     };
     handle.module.nodes.iter().flat_map(on).collect()
 }
 
 /// Reads the snapshot state from the module's first directory, for when no engine runs.
-fn offline_kept(handle: &Handle) -> Kept {
+fn read_offline_copies(handle: &ModuleHandle) -> ConflictCopies {
     let first = handle.module.replicate.first();
     first
-        .and_then(|one| keeping::offline(&one.directory).ok())
+        .and_then(|one| conflict_commands::list_offline(&one.directory).ok())
         .unwrap_or_default()
 }
 
 /// Returns the snapshot state of this node, whether or not an engine runs.
-pub(super) fn local_kept(node: &Node, handle: &Handle) -> Kept {
-    engine_kept(node, handle).unwrap_or_else(|| offline_kept(handle))
+pub(super) fn local_conflict_copies(node: &Node, handle: &ModuleHandle) -> ConflictCopies {
+    query_conflict_copies(node, handle).unwrap_or_else(|| read_offline_copies(handle))
 }
 
 /// Queries the snapshot of a peer that this node is resynchronising. Operators usually check the
 /// primary, and must learn there that losing it would leave no usable copy.
-fn peer_snapshot(node: &Node, module: &api::ModuleStatus) -> Option<consistent::Shown> {
-    let peer = module.other(node.name())?;
+fn peer_snapshot(node: &Node, module: &api::ModuleStatus) -> Option<snapshot::SnapshotStatus> {
+    let peer = module.other_node(node.name())?;
     let is_inconsistent = peer.data.as_deref() == Some("inconsistent");
-    if !(peer.reachable && is_inconsistent && module.on(node.name())?.serves()) {
+    if !(peer.reachable && is_inconsistent && module.on_node(node.name())?.is_serving()) {
         return None;
     }
-    let request = crate::api::Request::Engine(ToEngine {
+    let request = crate::api::Request::Engine(EngineRequest {
         module: module.name.clone(),
         node: Some(peer.node.clone()),
         directory: None,
-        request: Request::Kept {},
+        request: Request::ListConflictCopies {},
     });
     let id = node.cluster.node(&peer.node)?.id;
-    let response: Forwarded<Kept> = super::ask_within(node, id, &request, ENGINE).ok()?;
+    let response: EngineResponse<ConflictCopies> =
+        super::call_node_with_timeout(node, id, &request, ENGINE_TIMEOUT).ok()?;
     response.answer.consistent
 }
 
-/// Most bytes of the end of one file.
-const TAIL: usize = 256 * 1024;
-/// Most bytes of the ends of all files together: an answer has to fit into one line of the control socket.
-const TAILS: usize = 512 * 1024;
-/// What is told of the system.
-const SYSTEM: [&str; 4] = [
+/// Maximum bytes taken from the end of one file.
+const MAX_TAIL_BYTES: usize = 256 * 1024;
+/// Maximum bytes taken from all files together. The response must fit into one line on the control
+/// socket.
+const MAX_TOTAL_TAIL_BYTES: usize = 512 * 1024;
+/// The system files included in a support bundle.
+const SYSTEM_FILES: [&str; 4] = [
     "/proc/mounts",
     "/proc/meminfo",
     "/proc/loadavg",
     "/proc/version",
 ];
 
-/// Names of files and their content.
-pub fn support(node: &Node) -> Bundle {
+/// Collects this node's support bundle.
+pub fn support_bundle(node: &Node) -> SupportBundle {
     let mut files = vec![file(
         "status.json",
-        &serde_json::to_string_pretty(&whole(node, None)).unwrap_or_default(),
+        &serde_json::to_string_pretty(&full_status(node, None)).unwrap_or_default(),
     )];
     if let Ok(text) = std::fs::read_to_string(node.config.join("cluster.toml")) {
         files.push(file("cluster.toml", &redact(&text)));
     }
     let modules = node.modules.read();
-    let most = (TAILS / (2 * modules.len() + SYSTEM.len())).min(TAIL);
+    let max_bytes =
+        (MAX_TOTAL_TAIL_BYTES / (2 * modules.len() + SYSTEM_FILES.len())).min(MAX_TAIL_BYTES);
     for handle in modules.values() {
         let name = &handle.module.name;
-        if let Ok(text) = std::fs::read_to_string(handle.module.folder.join("module.toml")) {
+        if let Ok(text) = std::fs::read_to_string(handle.module.dir.join("module.toml")) {
             files.push(file(&format!("modules/{name}/module.toml"), &redact(&text)));
         }
         files.push(tail(
             &format!("log/{name}.log"),
             &node.status_store.log_file(name),
-            most,
+            max_bytes,
         ));
-        let mut engines = handle.module.engines();
+        let mut engines = handle.module.engine_names();
         if engines.is_empty() {
             engines.push(name.clone());
         }
-        let share = most / engines.len();
+        let share = max_bytes / engines.len();
         for engine in engines {
             files.push(tail(
                 &format!("engine/{engine}.log"),
-                &node.home.log(&engine),
+                &node.paths.log_file(&engine),
                 share,
             ));
         }
     }
-    for name in SYSTEM {
-        files.push(tail(name.trim_start_matches('/'), Path::new(name), most));
+    for name in SYSTEM_FILES {
+        files.push(tail(
+            name.trim_start_matches('/'),
+            Path::new(name),
+            max_bytes,
+        ));
     }
-    Bundle {
+    SupportBundle {
         schema: SCHEMA,
         node: node.name().to_owned(),
         files,
@@ -559,13 +597,14 @@ fn file(name: &str, text: &str) -> TextFile {
     }
 }
 
-fn tail(name: &str, path: &Path, most: usize) -> TextFile {
+fn tail(name: &str, path: &Path, max_bytes: usize) -> TextFile {
     let bytes = std::fs::read(path).unwrap_or_default();
-    let from = bytes.len().saturating_sub(most);
+    let from = bytes.len().saturating_sub(max_bytes);
     file(name, &String::from_utf8_lossy(&bytes[from..]))
 }
 
-/// Values that may be secret: variables of a module, whatever sounds like a password, addresses with credentials.
+/// Removes values that may be secret: module variables, keys whose names suggest a secret, and URLs
+/// that may contain credentials.
 pub fn redact(text: &str) -> String {
     let mut variables = false;
     let line = |line: &str| {
@@ -587,69 +626,68 @@ pub fn redact(text: &str) -> String {
     text.lines().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(2);
+/// The interval between health evaluations for notifications.
+const NOTIFY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Looks as long as the daemon runs.
-pub fn tell_news(node: &Arc<Node>) -> io::Result<()> {
+/// Starts the thread that sends health notifications for as long as the daemon runs.
+pub fn spawn_notifier(node: &Arc<Node>) -> io::Result<()> {
     let node = Arc::downgrade(node);
-    let look = move || {
-        let mut known = BTreeMap::new();
+    let poll_loop = move || {
+        let mut debouncers = BTreeMap::new();
         while let Some(node) = node.upgrade() {
             if node.notify.is_configured() {
-                look(&node, &mut known);
+                notify_changes(&node, &mut debouncers);
             }
             drop(node);
-            thread::sleep(LOOK);
+            thread::sleep(NOTIFY_POLL_INTERVAL);
         }
     };
     thread::Builder::new()
-        .name("news".to_owned())
-        .spawn(look)
+        .name("notify-watch".to_owned())
+        .spawn(poll_loop)
         .map(drop)
 }
 
-fn look(node: &Node, known: &mut BTreeMap<String, Telling>) {
+fn notify_changes(node: &Node, debouncers: &mut BTreeMap<String, IncidentDebouncer>) {
     let names: Vec<String> = node.modules.read().keys().cloned().collect();
-    known.retain(|name, _| names.contains(name));
+    debouncers.retain(|name, _| names.contains(name));
     for name in names {
-        let Some((module, verdict)) = judged(node, &name) else {
+        let Some((module, summary)) = module_health(node, &name) else {
             continue;
         };
         let serving: Vec<&str> = module
             .nodes
             .iter()
-            .filter(|on| on.serves())
+            .filter(|on| on.is_serving())
             .map(|on| on.node.as_str())
             .collect();
-        // Of a farm, which of its servers are up is no move.
-        let place = if module.is_mirror() {
+        // For a farm, a change in the set of running servers is not a move.
+        let location = if module.is_mirror() {
             serving.join(" ")
         } else {
             String::new()
         };
-        let Some(news) =
-            known
-                .entry(name.clone())
-                .or_default()
-                .see(&verdict, &place, Instant::now())
-        else {
+        let Some(incident) = debouncers.entry(name.clone()).or_default().observe(
+            &summary,
+            &location,
+            Instant::now(),
+        ) else {
             continue;
         };
-        let speaker = serving.first().copied().or_else(|| {
+        let sender = serving.first().copied().or_else(|| {
             module
                 .nodes
                 .iter()
                 .find(|on| on.reachable)
                 .map(|on| on.node.as_str())
         });
-        if speaker == Some(node.name()) {
-            node.notify.tell(&Notice {
+        if sender == Some(node.name()) {
+            node.notify.notify(&Notification {
                 cluster: node.cluster.name.clone(),
                 node: node.name().to_owned(),
                 module: name,
-                news,
-                verdict,
+                incident,
+                health: summary,
             });
         }
     }

@@ -1,10 +1,12 @@
-//! Modules without a replica: a service on one node, a farm on many. Started, restarted by the restart budget, stopped; the other
-//! servers of a farm serve meanwhile.
+//! Runs modules without replicated data: a service on one node, or a farm on many.
+//!
+//! The application is started, restarted within its restart budget, and stopped. The other servers
+//! of a farm keep serving meanwhile.
 
 mod table;
 
-use super::mailbox::{Mail, Refusal, Snapshot, checks_shown};
-use super::node::{FarmPart, Node, state_event};
+use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, check_statuses};
+use super::node::{LocalFarm, Node, state_event};
 use super::parts;
 use super::status_store::StatusStore;
 use crate::NodeId;
@@ -20,12 +22,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use table::{ServiceAction, ServiceEvent, ServiceMachine, ServiceStep};
-use vip::farm::{Farm, Settings, Whose};
+use vip::farm::{ClientAssignment, Farm, Settings};
 
-/// Between looks.
+/// The interval between timer ticks.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The module.
+/// The thread state of a service or farm module.
 pub struct Standalone {
     node: Arc<Node>,
     module: Arc<Module>,
@@ -34,33 +36,33 @@ pub struct Standalone {
     app: ApplicationRunner,
     checks: Checks,
     checks_on: bool,
-    missing: Option<String>,
-    /// Another server was put in this one's place.
+    missing_dependency: Option<String>,
+    /// The message to show if this server has been replaced.
     replaced: Option<String>,
-    farm: Option<Arc<Part>>,
-    shown: Option<(&'static str, String)>,
+    farm: Option<Arc<FarmMembership>>,
+    last_logged: Option<(&'static str, String)>,
 }
 
 impl Standalone {
-    /// Stopped, until it is told otherwise.
+    /// Creates the module in the stopped state.
     pub fn new(
         node: &Arc<Node>,
         module: &Arc<Module>,
-        inputs: Sender<Mail>,
+        inputs: Sender<ModuleMessage>,
     ) -> Result<Standalone, String> {
-        let words = |why: std::io::Error| why.to_string();
+        let to_text = |err: std::io::Error| err.to_string();
         let app = ApplicationRunner::new(
-            parts::application(node, module, Arc::default()),
-            parts::app_report(&inputs),
+            parts::application_spec(node, module, Arc::default()),
+            parts::application_sink(&inputs),
         )
-        .map_err(words)?;
+        .map_err(to_text)?;
         let checks = Checks::start(
             module.checks.clone(),
-            parts::checks(node, module),
-            parts::check_report(&inputs),
+            parts::check_context(node, module),
+            parts::check_sink(&inputs),
         )
-        .map_err(words)?;
-        let farm = Part::of(node, module);
+        .map_err(to_text)?;
+        let farm = FarmMembership::new(node, module);
         let machine = ServiceMachine::new(module.application.as_ref(), node.now());
         Ok(Standalone {
             node: node.clone(),
@@ -70,30 +72,30 @@ impl Standalone {
             app,
             checks,
             checks_on: true,
-            missing: None,
+            missing_dependency: None,
             replaced: None,
             farm,
-            shown: None,
+            last_logged: None,
         })
     }
 
-    /// The thread's work, until the daemon ends. The application stays.
-    pub fn run(mut self, inputs: &Receiver<Mail>) {
+    /// Runs the module's thread until the daemon exits. The application is left running.
+    pub fn run(mut self, inputs: &Receiver<ModuleMessage>) {
         if self.app.adopt() {
-            self.checks.application(true);
-            self.feed(ServiceEvent::Found);
+            self.checks.set_application_running(true);
+            self.feed(ServiceEvent::Adopted);
         }
         loop {
             match inputs.recv_timeout(TICK) {
-                Ok(Mail::End) | Err(RecvTimeoutError::Disconnected) => break,
-                Ok(input) => self.input(input),
+                Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(input) => self.handle_input(input),
                 Err(RecvTimeoutError::Timeout) => {}
             }
             self.feed(ServiceEvent::Tick);
             if let Some(farm) = &self.farm {
                 farm.tick(
-                    self.machine.runs() && self.replaced.is_none(),
-                    self.machine.serves(),
+                    self.machine.is_active() && self.replaced.is_none(),
+                    self.machine.is_serving(),
                 );
             }
             self.publish();
@@ -103,87 +105,98 @@ impl Standalone {
         }
     }
 
-    fn input(&mut self, input: Mail) {
+    fn handle_input(&mut self, input: ModuleMessage) {
         match input {
-            Mail::App(AppEvent::Started) => {
-                self.checks.application(true);
+            ModuleMessage::App(AppEvent::Started) => {
+                self.checks.set_application_running(true);
                 self.feed(ServiceEvent::AppStarted);
             }
-            Mail::App(AppEvent::Failed(why)) => self.feed(ServiceEvent::AppFailed(why)),
-            Mail::App(AppEvent::Stopped) => self.feed(ServiceEvent::AppStopped),
-            Mail::App(AppEvent::StillHeld(who)) => {
+            ModuleMessage::App(AppEvent::Failed(reason)) => {
+                self.feed(ServiceEvent::AppFailed(reason))
+            }
+            ModuleMessage::App(AppEvent::Stopped) => self.feed(ServiceEvent::AppStopped),
+            ModuleMessage::App(AppEvent::StillHeld(survivors)) => {
                 self.status_store.note(
                     &self.module.name,
-                    &format!("cannot be killed: {who}"),
+                    &format!("cannot be killed: {survivors}"),
                     "still_held",
                 );
                 self.feed(ServiceEvent::AppStopped);
             }
-            Mail::Check(event) => self.check(event),
-            Mail::Command(command, answer) => {
-                let done = self.command(command);
+            ModuleMessage::Check(event) => self.handle_check_event(event),
+            ModuleMessage::Command(command, reply) => {
+                let done = self.run_command(command);
                 if done.is_ok() {
                     self.status_store.set_desired(&self.module.name, command);
                 }
-                let _ = answer.send(done);
+                let _ = reply.send(done);
             }
-            Mail::Passing(command, answer) => drop(answer.send(self.command(command))),
-            Mail::Try(command, answer) => {
-                drop(answer.send(self.foresee(command).map(|words| (words, ""))))
+            ModuleMessage::TransientCommand(command, reply) => {
+                drop(reply.send(self.run_command(command)))
             }
-            Mail::Checks(on) => {
+            ModuleMessage::DryRun(command, reply) => {
+                drop(reply.send(self.dry_run(command).map(|message| (message, ""))))
+            }
+            ModuleMessage::Checks(on) => {
                 self.checks_on = on;
                 self.checks.set_enabled(on);
             }
-            Mail::Depends(missing) if missing != self.missing => {
-                let event = missing.clone().map_or(ServiceEvent::Well, |name| {
-                    ServiceEvent::Wait(format!("depends on {name}, which does not serve here"))
-                });
-                self.missing = missing;
+            ModuleMessage::MissingDependency(missing_dependency)
+                if missing_dependency != self.missing_dependency =>
+            {
+                let event = missing_dependency
+                    .clone()
+                    .map_or(ServiceEvent::WaitCleared, |name| {
+                        ServiceEvent::Wait(format!(
+                            "depends on {name}, which is not serving on this node"
+                        ))
+                    });
+                self.missing_dependency = missing_dependency;
                 self.feed(event);
             }
-            Mail::Drain(drained) => {
+            ModuleMessage::Drain(drained) => {
                 if let Some(farm) = &self.farm {
                     farm.drain(drained);
                 }
             }
-            Mail::FarmBeat(from, bytes) => {
+            ModuleMessage::FarmHeartbeat(from, bytes) => {
                 if let Some(farm) = &self.farm {
-                    farm.beat(from, &bytes);
+                    farm.handle_heartbeat(from, &bytes);
                 }
             }
-            Mail::Replaced(words) => {
-                self.replaced = Some(words.clone());
-                self.feed(ServiceEvent::Wait(words));
+            ModuleMessage::Replaced(message) => {
+                self.replaced = Some(message.clone());
+                self.feed(ServiceEvent::Wait(message));
             }
-            Mail::AddressLost(why) => self.feed(ServiceEvent::AppFailed(why)),
+            ModuleMessage::AddressLost(reason) => self.feed(ServiceEvent::AppFailed(reason)),
             _ => {}
         }
     }
 
-    fn check(&mut self, event: CheckEvent) {
+    fn handle_check_event(&mut self, event: CheckEvent) {
         match event {
             CheckEvent::Failed {
                 name,
                 on_failure,
-                why,
+                reason,
             } => {
                 self.status_store.note(
                     &self.module.name,
-                    &format!("check {name} fails: {why}"),
+                    &format!("check {name} is failing: {reason}"),
                     "check_failed",
                 );
                 match on_failure {
-                    // Nobody else could have it: the other servers of a farm serve anyway.
+                    // There is no node to fail over to. The other servers of a farm are serving
+                    // anyway.
                     FailurePolicy::Restart | FailurePolicy::Failover => {
-                        self.feed(ServiceEvent::AppFailed(format!("check {name}: {why}")))
+                        self.feed(ServiceEvent::AppFailed(format!("check {name}: {reason}")))
                     }
-                    FailurePolicy::Stop => {
-                        self.feed(ServiceEvent::Give(format!("check {name} fails: {why}")))
-                    }
-                    FailurePolicy::Wait => {
-                        self.feed(ServiceEvent::Wait(format!("check {name} fails: {why}")))
-                    }
+                    FailurePolicy::Stop => self.feed(ServiceEvent::GiveUp(format!(
+                        "check {name} is failing: {reason}"
+                    ))),
+                    FailurePolicy::Wait => self.feed(ServiceEvent::Wait(format!(
+                        "check {name} is failing: {reason}"
+                    ))),
                     FailurePolicy::Log => {}
                 }
             }
@@ -192,49 +205,49 @@ impl Standalone {
                 &format!("check {name} passes again"),
                 "check_passed",
             ),
-            CheckEvent::Well => self.feed(ServiceEvent::Well),
+            CheckEvent::WaitCleared => self.feed(ServiceEvent::WaitCleared),
         }
     }
 
-    fn command(&mut self, command: Command) -> Result<String, Refusal> {
-        let event = wanted(command)?;
+    fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
+        let event = command_event(command)?;
         self.feed(event);
         Ok(self.machine.reason().0.to_owned())
     }
 
-    fn foresee(&self, command: Command) -> Result<String, Refusal> {
+    fn dry_run(&self, command: Command) -> Result<String, Refusal> {
         let mut machine = self.machine.clone();
-        let steps = machine.on(self.node.now(), wanted(command)?);
+        let steps = machine.handle(self.node.now(), command_event(command)?);
         Ok(steps
             .first()
             .map_or_else(|| "nothing changes".to_owned(), |step| step.reason.clone()))
     }
 
     fn feed(&mut self, event: ServiceEvent) {
-        // Nothing makes it well again.
-        if self.replaced.is_some() && event == ServiceEvent::Well {
+        // A replaced server must never resume.
+        if self.replaced.is_some() && event == ServiceEvent::WaitCleared {
             return;
         }
-        for step in self.machine.on(self.node.now(), event) {
-            self.step(&step);
+        for step in self.machine.handle(self.node.now(), event) {
+            self.execute_step(&step);
         }
     }
 
-    fn step(&mut self, step: &ServiceStep) {
-        // Clients are sent elsewhere before anything is stopped.
-        if !self.machine.serves() {
+    fn execute_step(&mut self, step: &ServiceStep) {
+        // Redirect clients before anything is stopped.
+        if !self.machine.is_serving() {
             self.status_store.withdraw(&self.module.name);
         }
         if step.code == "restart" && step.actions.contains(&ServiceAction::Start) {
-            self.status_store.restarted(&self.module.name);
+            self.status_store.count_restart(&self.module.name);
         }
-        self.tell(step);
+        self.log_step(step);
         let context = CallContext::new(step.state, step.state, step.code);
         for action in &step.actions {
             match action {
                 ServiceAction::Start => self.app.start(context.clone()),
                 ServiceAction::Stop => {
-                    self.checks.application(false);
+                    self.checks.set_application_running(false);
                     self.app.stop(context.clone());
                 }
                 ServiceAction::Force => self.app.force_stop(context.clone()),
@@ -243,13 +256,13 @@ impl Standalone {
         }
     }
 
-    fn tell(&mut self, step: &ServiceStep) {
+    fn log_step(&mut self, step: &ServiceStep) {
         let now = (step.code, step.reason.clone());
-        if self.shown.as_ref() == Some(&now) {
+        if self.last_logged.as_ref() == Some(&now) {
             return;
         }
-        self.shown = Some(now);
-        self.node.tell_step(
+        self.last_logged = Some(now);
+        self.node.log_transition(
             &self.module.name,
             state_event(step.state, &step.reason, step.code, String::new()),
         );
@@ -262,35 +275,36 @@ impl Standalone {
             "service"
         };
         let (reason, code) = self.machine.reason();
-        let drained = self.farm.as_ref().is_some_and(|farm| farm.drained());
+        let drained = self.farm.as_ref().is_some_and(|farm| farm.is_drained());
         let readiness = match self.machine.state() {
             "UP" if drained => Readiness::Transient,
-            "UP" if self.machine.serves() => Readiness::Ready,
+            "UP" if self.machine.is_serving() => Readiness::Ready,
             "STOP" | "WAIT" => Readiness::NotReady,
             _ => Readiness::Transient,
         };
-        let (reason, code) = if drained && self.machine.serves() {
-            ("drained: takes no new clients", "drained")
+        let (reason, code) = if drained && self.machine.is_serving() {
+            ("drained; accepting no new clients", "drained")
         } else {
             (reason, code)
         };
         let (reason, code) = self
             .replaced
             .as_deref()
-            .map_or((reason, code), |words| (words, "replaced"));
-        let mut snapshot = Snapshot::plain(kind, self.machine.state(), readiness, reason, code);
+            .map_or((reason, code), |message| (message, "replaced"));
+        let mut snapshot =
+            ModuleSnapshot::without_replica(kind, self.machine.state(), readiness, reason, code);
         snapshot.checks = if self.module.checks.is_empty() {
             Vec::new()
         } else {
-            checks_shown(&self.checks)
+            check_statuses(&self.checks)
         };
         snapshot.checks_on = self.checks_on;
-        snapshot.addressed = self.farm.as_ref().is_some_and(|farm| farm.answers());
+        snapshot.addressed = self.farm.as_ref().is_some_and(|farm| farm.answers_arp());
         self.node.publish(&self.module.name, snapshot, None);
     }
 }
 
-fn wanted(command: Command) -> Result<ServiceEvent, Refusal> {
+fn command_event(command: Command) -> Result<ServiceEvent, Refusal> {
     match command {
         Command::Start => Ok(ServiceEvent::Start),
         Command::Stop | Command::StopAll => Ok(ServiceEvent::Stop),
@@ -303,106 +317,110 @@ fn wanted(command: Command) -> Result<ServiceEvent, Refusal> {
     }
 }
 
-// A farm's part on this node: the runtime of `vip::farm`, driven by the module's thread; its beats travel with the heartbeats.
+// This node's share of a farm. The module's thread drives `vip::farm`, whose datagrams use the
+// heartbeat sockets.
 
-/// The part, shared with those who ask.
-struct Part {
+/// This node's membership in a farm, shared with the threads that report its status.
+struct FarmMembership {
     node: Arc<Node>,
     module: Arc<Module>,
     settings: Settings,
-    /// None: the module is stopped here, and no rule of it is in the kernel.
+    /// `None` while the module is stopped on this node and has no rules in the kernel.
     farm: Mutex<Option<Farm>>,
     drained: Mutex<bool>,
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
 }
 
-impl Part {
-    /// The part of `module`, if it is a farm.
-    pub fn of(node: &Arc<Node>, module: &Arc<Module>) -> Option<Arc<Part>> {
+impl FarmMembership {
+    /// Creates and registers the membership. Returns `None` if `module` is not a farm.
+    pub fn new(node: &Arc<Node>, module: &Arc<Module>) -> Option<Arc<FarmMembership>> {
         let settings = module.farm_settings(&node.cluster)?;
         let drained = Mutex::new(node.status_store.desired(&module.name).drained);
         let (node, module) = (node.clone(), module.clone());
-        let part = Arc::new(Part {
+        let membership = Arc::new(FarmMembership {
             node,
             module,
             settings,
             farm: Mutex::new(None),
             drained,
-            trouble: Mutex::new(None),
+            last_error: Mutex::new(None),
         });
-        part.node
+        membership
+            .node
             .farms
             .lock()
-            .insert(part.module.name.clone(), part.clone());
-        Some(part)
+            .insert(membership.module.name.clone(), membership.clone());
+        Some(membership)
     }
 
-    /// What is due, with what the application is now. `runs`: the module is not stopped here.
+    /// Runs the farm's periodic work. `runs` is false if the module is stopped on this node, and
+    /// `serves` is true if the application is up.
     pub fn tick(&self, runs: bool, serves: bool) {
-        let mut place = self.farm.lock();
-        if runs && place.is_none() {
-            *place = self.begin();
+        let mut slot = self.farm.lock();
+        if runs && slot.is_none() {
+            *slot = self.start_farm();
         }
-        if !runs && let Some(farm) = place.take() {
-            drop(place);
-            return self.end(farm);
+        if !runs && let Some(farm) = slot.take() {
+            drop(slot);
+            return self.stop_farm(farm);
         }
-        let Some(farm) = place.as_mut() else { return };
+        let Some(farm) = slot.as_mut() else { return };
         let now = self.node.now();
-        farm.set_up(serves, now);
+        farm.set_application_ready(serves, now);
         let beats = farm.tick(now);
-        let notices = farm.notices();
-        drop(place);
-        notices.iter().for_each(|words| {
+        let notices = farm.take_notices();
+        drop(slot);
+        notices.iter().for_each(|notice| {
             self.node
                 .status_store
-                .note(&self.module.name, words, "farm_changed")
+                .note(&self.module.name, notice, "farm_changed")
         });
         beats.iter().for_each(|bytes| self.send(bytes));
     }
 
-    fn begin(&self) -> Option<Farm> {
-        let begun = Farm::new(self.settings.clone(), self.node.name(), self.node.now());
-        match begun {
+    fn start_farm(&self) -> Option<Farm> {
+        let created = Farm::new(self.settings.clone(), self.node.name(), self.node.now());
+        match created {
             Ok(mut farm) => {
-                *self.trouble.lock() = None;
+                *self.last_error.lock() = None;
                 if *self.drained.lock() {
                     let _ = farm.drain(self.node.name(), true, self.node.now());
                 }
                 Some(farm)
             }
-            Err(why) => {
-                let words = why.to_string();
-                let mut trouble = self.trouble.lock();
-                if trouble.as_ref() != Some(&words) {
+            Err(err) => {
+                let message = err.to_string();
+                let mut last_error = self.last_error.lock();
+                if last_error.as_ref() != Some(&message) {
                     self.node.status_store.note(
                         &self.module.name,
-                        &format!("the farm cannot begin here: {words}"),
+                        &format!("failed to start the farm on this node: {message}"),
                         "farm_failed",
                     );
-                    *trouble = Some(words);
+                    *last_error = Some(message);
                 }
                 None
             }
         }
     }
 
-    fn end(&self, mut farm: Farm) {
+    fn stop_farm(&self, mut farm: Farm) {
         let last = farm.leave(self.node.now());
         self.send(&last);
-        if let Err(why) = farm.stop() {
+        if let Err(err) = farm.stop() {
             self.node.status_store.note(
                 &self.module.name,
-                &format!("the farm's rules could not be removed: {why}"),
+                &format!("failed to remove the farm's rules: {err}"),
                 "farm_failed",
             );
         }
     }
 
-    /// The daemon ends: the others take this node's part, and no rule stays behind.
+    /// Leaves the farm when the daemon exits. The other servers take over this node's share, and
+    /// its rules are removed.
     pub fn leave(&self) {
         if let Some(farm) = self.farm.lock().take() {
-            self.end(farm);
+            self.stop_farm(farm);
         }
     }
 
@@ -411,46 +429,52 @@ impl Part {
         let mut packet = vec![name.len() as u8];
         packet.extend_from_slice(name);
         packet.extend_from_slice(bytes);
-        let Some(beats) = self.node.beats.get() else {
+        let Some(beats) = self.node.heartbeats.get() else {
             return;
         };
-        for &id in self.module.nodes.iter().filter(|&&id| id != self.node.me) {
-            if let Err(why) = beats.send_farm(id, &packet) {
-                tracing::debug!(module = self.module.name, %why, "a beat of the farm was not sent");
+        for &id in self
+            .module
+            .nodes
+            .iter()
+            .filter(|&&id| id != self.node.local_id)
+        {
+            if let Err(err) = beats.send_farm(id, &packet) {
+                tracing::debug!(module = self.module.name, %err, "failed to send a farm heartbeat");
             }
         }
     }
 
-    /// A beat of another server.
-    pub fn beat(&self, from: NodeId, bytes: &[u8]) {
-        let mut place = self.farm.lock();
-        let Some(farm) = place.as_mut() else { return };
-        if let Err(why) = farm.on_beat(self.node.cluster.name_of(from), bytes, self.node.now()) {
-            tracing::debug!(module = self.module.name, %why, "a beat of the farm was not taken");
+    /// Handles a farm heartbeat from another server.
+    pub fn handle_heartbeat(&self, from: NodeId, bytes: &[u8]) {
+        let mut slot = self.farm.lock();
+        let Some(farm) = slot.as_mut() else { return };
+        if let Err(err) = farm.on_heartbeat(self.node.cluster.name_of(from), bytes, self.node.now())
+        {
+            tracing::debug!(module = self.module.name, %err, "rejected a farm heartbeat");
         }
     }
 
-    /// Takes no new clients, or does again.
+    /// Starts or stops draining. A drained server accepts no new clients.
     pub fn drain(&self, drained: bool) {
         *self.drained.lock() = drained;
         if let Some(farm) = self.farm.lock().as_mut()
-            && let Err(why) = farm.drain(self.node.name(), drained, self.node.now())
+            && let Err(err) = farm.drain(self.node.name(), drained, self.node.now())
         {
-            tracing::warn!(module = self.module.name, %why, "cannot drain");
+            tracing::warn!(module = self.module.name, %err, "failed to change the drain state");
         }
     }
 
-    pub fn drained(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         *self.drained.lock()
     }
 
-    /// Why it does not work here.
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.lock().clone()
+    /// Returns the reason why the farm failed to start on this node.
+    pub fn last_error(&self) -> Option<String> {
+        self.last_error.lock().clone()
     }
 
-    /// Whether this node answers for the addresses.
-    pub fn answers(&self) -> bool {
+    /// Returns true if this node responds to ARP for the farm's addresses.
+    pub fn answers_arp(&self) -> bool {
         let status = self
             .farm
             .lock()
@@ -465,32 +489,38 @@ impl Part {
     }
 }
 
-impl FarmPart for Part {
+impl LocalFarm for FarmMembership {
     fn status(&self) -> status::FarmOnNode {
         let status = self
             .farm
             .lock()
             .as_ref()
             .map(|farm| farm.status(self.node.now()));
-        let trouble = self.trouble().or_else(|| status.as_ref()?.trouble.clone());
+        let last_error = self
+            .last_error()
+            .or_else(|| status.as_ref()?.trouble.clone());
         status::FarmOnNode {
             runs: status.is_some(),
-            trouble,
-            drained: self.drained(),
+            trouble: last_error,
+            drained: self.is_drained(),
             map: status,
         }
     }
 
-    fn whose(&self, client: IpAddr, port: Option<u16>) -> Option<Vec<Whose>> {
+    fn client_assignments(
+        &self,
+        client: IpAddr,
+        port: Option<u16>,
+    ) -> Option<Vec<ClientAssignment>> {
         self.farm
             .lock()
             .as_ref()
-            .map(|farm| farm.whose(client, port))
+            .map(|farm| farm.assignments_for(client, port))
     }
 }
 
-/// A datagram of a farm on another node.
-pub fn farm_beat(node: &Node, from: NodeId, packet: &[u8]) {
+/// Routes a farm datagram from another node to its module.
+pub fn dispatch_farm_datagram(node: &Node, from: NodeId, packet: &[u8]) {
     let Some((&length, rest)) = packet.split_first() else {
         return;
     };
@@ -503,6 +533,8 @@ pub fn farm_beat(node: &Node, from: NodeId, packet: &[u8]) {
     else {
         return;
     };
-    // One that is lost is followed by the next.
-    let _ = handle.inputs.try_send(Mail::FarmBeat(from, bytes.to_vec()));
+    // A dropped heartbeat is superseded by the next one.
+    let _ = handle
+        .inputs
+        .try_send(ModuleMessage::FarmHeartbeat(from, bytes.to_vec()));
 }

@@ -1,26 +1,26 @@
-//! A service or a farm's server as one table.
+//! The state machine of a service or of one farm server.
 //!
-//! | state | event | next | because |
+//! | State | Event | Next state | Notes |
 //! |---|---|---|---|
 //! | Stopped | start | Starting | |
 //! | Starting | started | Up | |
-//! | Starting, Up | failed, did not start in time | Stopping, then Starting | within the restart budget; else then Stopped |
-//! | Starting, Up | restart | Stopping, then Starting | the operator |
-//! | Starting, Up | stop, a check that wants a stop | Stopping, then Stopped | |
-//! | Starting, Up | a check that wants to wait | Stopping, then Waiting | |
-//! | Waiting | well | Starting | |
-//! | Stopping | stopped | as it was meant; what failed again and again rests before | |
-//! | Stopping | time out | – | with force, then killed |
+//! | Starting, Up | failure or start timeout | Stopping, then Starting | Stopped instead if the restart budget is exhausted |
+//! | Starting, Up | restart | Stopping, then Starting | requested by the operator |
+//! | Starting, Up | stop, or a check with the `stop` policy | Stopping, then Stopped | |
+//! | Starting, Up | a check with the `wait` policy | Stopping, then Waiting | |
+//! | Waiting | wait cleared | Starting | |
+//! | Stopping | stopped | the planned state | repeated failures back off first |
+//! | Stopping | timeout | Stopping | stops with force, then kills |
 
 use crate::Moment;
 use crate::config::Application;
 use crate::failover::RestartBudget;
 use std::time::Duration;
 
-/// After force.
-const FORCE: Duration = Duration::from_secs(10);
+/// Timeout for each forced stop or kill.
+const FORCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What happens.
+/// An input of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceEvent {
     Tick,
@@ -28,19 +28,19 @@ pub enum ServiceEvent {
     Stop,
     Restart,
     Reset,
-    /// An earlier daemon's application runs.
-    Found,
+    /// An application started by an earlier daemon is running.
+    Adopted,
     AppStarted,
     AppFailed(String),
     AppStopped,
-    /// Stop for good, for this reason.
-    Give(String),
-    /// Serve nothing, for this reason, until all is well.
+    /// Stop permanently for the given reason.
+    GiveUp(String),
+    /// Suspend the service for the given reason until `WaitCleared`.
     Wait(String),
-    Well,
+    WaitCleared,
 }
 
-/// What to do.
+/// An action on the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceAction {
     Start,
@@ -68,14 +68,14 @@ enum AfterStop {
 enum ServicePhase {
     Stopped,
     Waiting,
-    /// Until then.
-    Resting(Moment),
+    /// Backing off until the given time.
+    Backoff(Moment),
     Starting,
     Up,
     Stopping(AfterStop, u8),
 }
 
-/// The machine of one module on one node.
+/// The state machine of one module on one node.
 #[derive(Clone, Debug)]
 pub struct ServiceMachine {
     phase: ServicePhase,
@@ -84,16 +84,16 @@ pub struct ServiceMachine {
     restart_budget: RestartBudget,
     start_timeout: Duration,
     stop_timeout: Duration,
-    most: usize,
+    max_restarts: usize,
     window: Duration,
     reason: String,
     code: &'static str,
-    /// A check wants nothing served.
-    waits: Option<String>,
+    /// The reason why the service must stay suspended, if any.
+    wait_reason: Option<String>,
 }
 
 impl ServiceMachine {
-    /// Stopped.
+    /// Creates the machine in the stopped state.
     pub fn new(application: Option<&Application>, now: Moment) -> ServiceMachine {
         let hour = Duration::from_secs(3600);
         ServiceMachine {
@@ -103,182 +103,188 @@ impl ServiceMachine {
             restart_budget: RestartBudget::default(),
             start_timeout: application.map_or(hour, |app| app.start_timeout),
             stop_timeout: application.map_or(hour, |app| app.stop_timeout),
-            most: application.map_or(3, |app| app.max_restarts),
+            max_restarts: application.map_or(3, |app| app.max_restarts),
             window: application.map_or(hour, |app| app.restart_window),
             reason: "stopped".into(),
             code: "stopped",
-            waits: None,
+            wait_reason: None,
         }
     }
 
-    /// The contract's word.
+    /// Returns the state name that `status` shows.
     pub fn state(&self) -> &'static str {
         match self.phase {
             ServicePhase::Stopped => "STOP",
-            ServicePhase::Waiting | ServicePhase::Resting(_) => "WAIT",
+            ServicePhase::Waiting | ServicePhase::Backoff(_) => "WAIT",
             ServicePhase::Up => "UP",
             ServicePhase::Starting | ServicePhase::Stopping(..) => "WAIT",
         }
     }
 
-    /// Why.
+    /// Returns the reason for the current state and its reason code.
     pub fn reason(&self) -> (&str, &'static str) {
         (&self.reason, self.code)
     }
 
-    /// Not stopped here.
-    pub fn runs(&self) -> bool {
+    /// Returns true unless the module is stopped on this node.
+    pub fn is_active(&self) -> bool {
         self.phase != ServicePhase::Stopped
     }
 
-    /// The application runs and is well.
-    pub fn serves(&self) -> bool {
+    /// Returns true if the application is up.
+    pub fn is_serving(&self) -> bool {
         self.phase == ServicePhase::Up
     }
 
-    /// Takes in what happened at `now`.
-    pub fn on(&mut self, now: Moment, event: ServiceEvent) -> Vec<ServiceStep> {
+    /// Handles `event` at time `now` and returns the resulting steps.
+    pub fn handle(&mut self, now: Moment, event: ServiceEvent) -> Vec<ServiceStep> {
         self.now = now;
-        let mut steps: Vec<ServiceStep> = self.take(event).into_iter().collect();
+        let mut steps: Vec<ServiceStep> = self.apply_event(event).into_iter().collect();
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             self.deadline = None;
-            steps.extend(self.late());
+            steps.extend(self.on_timeout());
         }
-        if let ServicePhase::Resting(until) = self.phase
+        if let ServicePhase::Backoff(until) = self.phase
             && now >= until
         {
-            steps.push(self.begin("the application starts again", "restart"));
+            steps.push(self.begin_start("restarting the application", "restart"));
         }
         steps
     }
 
-    fn take(&mut self, event: ServiceEvent) -> Option<ServiceStep> {
-        let runs = matches!(self.phase, ServicePhase::Starting | ServicePhase::Up);
+    fn apply_event(&mut self, event: ServiceEvent) -> Option<ServiceStep> {
+        let is_running = matches!(self.phase, ServicePhase::Starting | ServicePhase::Up);
         match event {
             ServiceEvent::Start if self.phase == ServicePhase::Stopped => {
-                Some(match self.waits.clone() {
-                    Some(why) => self.go(ServicePhase::Waiting, vec![], &why, "check_waits"),
-                    None => self.begin("the application starts", "starting_application"),
+                Some(match self.wait_reason.clone() {
+                    Some(reason) => {
+                        self.transition(ServicePhase::Waiting, vec![], &reason, "check_waits")
+                    }
+                    None => self.begin_start("starting the application", "starting_application"),
                 })
             }
-            ServiceEvent::Found if self.phase == ServicePhase::Stopped => Some(self.go(
+            ServiceEvent::Adopted if self.phase == ServicePhase::Stopped => Some(self.transition(
                 ServicePhase::Up,
                 vec![],
-                "found running by a daemon that started anew",
+                "found running after a daemon restart",
                 "found",
             )),
-            ServiceEvent::Stop => self.stop(),
-            ServiceEvent::Restart if runs => {
-                Some(self.end(AfterStop::Start, "restart by the operator", "restart"))
-            }
+            ServiceEvent::Stop => self.on_stop_command(),
+            ServiceEvent::Restart if is_running => Some(self.begin_stop(
+                AfterStop::Start,
+                "restart requested by the operator",
+                "restart",
+            )),
             ServiceEvent::Reset => {
                 self.restart_budget.reset();
                 None
             }
             ServiceEvent::AppStarted if self.phase == ServicePhase::Starting => {
-                Some(self.go(ServicePhase::Up, vec![], "the application runs", "up"))
+                Some(self.transition(ServicePhase::Up, vec![], "the application is running", "up"))
             }
-            ServiceEvent::AppFailed(why) if runs => Some(self.fail(&why)),
-            ServiceEvent::AppStopped => self.stopped(),
-            ServiceEvent::Give(why) if runs => Some(self.end(AfterStop::Stop, &why, "check_stop")),
-            ServiceEvent::Wait(why) => {
-                self.waits = Some(why.clone());
-                runs.then(|| self.end(AfterStop::Wait, &why, "check_waits"))
+            ServiceEvent::AppFailed(reason) if is_running => Some(self.on_failure(&reason)),
+            ServiceEvent::AppStopped => self.on_stopped(),
+            ServiceEvent::GiveUp(reason) if is_running => {
+                Some(self.begin_stop(AfterStop::Stop, &reason, "check_stop"))
             }
-            ServiceEvent::Well => {
-                self.waits = None;
+            ServiceEvent::Wait(reason) => {
+                self.wait_reason = Some(reason.clone());
+                is_running.then(|| self.begin_stop(AfterStop::Wait, &reason, "check_waits"))
+            }
+            ServiceEvent::WaitCleared => {
+                self.wait_reason = None;
                 (self.phase == ServicePhase::Waiting)
-                    .then(|| self.begin("the application starts", "starting_application"))
+                    .then(|| self.begin_start("starting the application", "starting_application"))
             }
             _ => None,
         }
     }
 
-    fn stop(&mut self) -> Option<ServiceStep> {
+    fn on_stop_command(&mut self) -> Option<ServiceStep> {
         match self.phase {
             ServicePhase::Starting | ServicePhase::Up => {
-                Some(self.end(AfterStop::Stop, "stopped by the operator", "stopping"))
+                Some(self.begin_stop(AfterStop::Stop, "stopped by the operator", "stopping"))
             }
-            ServicePhase::Waiting | ServicePhase::Resting(_) => Some(self.go(
+            ServicePhase::Waiting | ServicePhase::Backoff(_) => Some(self.transition(
                 ServicePhase::Stopped,
                 vec![],
                 "stopped by the operator",
                 "stopped",
             )),
-            ServicePhase::Stopping(_, tries) => {
-                self.phase = ServicePhase::Stopping(AfterStop::Stop, tries);
+            ServicePhase::Stopping(_, attempts) => {
+                self.phase = ServicePhase::Stopping(AfterStop::Stop, attempts);
                 None
             }
             ServicePhase::Stopped => None,
         }
     }
 
-    fn stopped(&mut self) -> Option<ServiceStep> {
+    fn on_stopped(&mut self) -> Option<ServiceStep> {
         let ServicePhase::Stopping(then, _) = self.phase else {
             return None;
         };
         let (reason, code) = (self.reason.clone(), self.code);
         Some(match then {
-            AfterStop::Stop => self.go(
+            AfterStop::Stop => self.transition(
                 ServicePhase::Stopped,
                 vec![],
                 &format!("stopped: {reason}"),
                 if code == "stopping" { "stopped" } else { code },
             ),
-            AfterStop::Wait => self.go(ServicePhase::Waiting, vec![], &reason, code),
+            AfterStop::Wait => self.transition(ServicePhase::Waiting, vec![], &reason, code),
             AfterStop::Start => {
-                let until = self.restart_budget.not_before();
+                let until = self.restart_budget.next_start_at();
                 let pause = until.saturating_sub(self.now).as_secs_f64().ceil();
                 let reason = if pause > 0.0 {
-                    format!("{reason}; starts in {pause} s")
+                    format!("{reason}; starting in {pause} s")
                 } else {
                     reason
                 };
-                self.go(ServicePhase::Resting(until), vec![], &reason, code)
+                self.transition(ServicePhase::Backoff(until), vec![], &reason, code)
             }
         })
     }
 
-    fn fail(&mut self, why: &str) -> ServiceStep {
-        self.restart_budget.count(self.now);
-        if self.restart_budget.within(self.now, self.window) > self.most {
-            return self.end(
+    fn on_failure(&mut self, reason: &str) -> ServiceStep {
+        self.restart_budget.record_failure(self.now);
+        if self.restart_budget.failures_within(self.now, self.window) > self.max_restarts {
+            return self.begin_stop(
                 AfterStop::Stop,
-                &format!("the application failed too often ({why}): stops"),
+                &format!("the application failed too often ({reason}); stopping"),
                 "exhausted",
             );
         }
-        self.end(
+        self.begin_stop(
             AfterStop::Start,
-            &format!("the application failed ({why}): restart"),
+            &format!("the application failed ({reason}); restarting it"),
             "restart",
         )
     }
 
-    fn late(&mut self) -> Option<ServiceStep> {
+    fn on_timeout(&mut self) -> Option<ServiceStep> {
         match self.phase {
-            ServicePhase::Starting => Some(self.fail("it did not start in time")),
-            ServicePhase::Stopping(then, tries) => {
-                let action = if tries == 0 {
+            ServicePhase::Starting => Some(self.on_failure("it did not start in time")),
+            ServicePhase::Stopping(then, attempts) => {
+                let action = if attempts == 0 {
                     ServiceAction::Force
                 } else {
                     ServiceAction::Kill
                 };
-                let step = self.go(
-                    ServicePhase::Stopping(then, tries + 1),
+                let step = self.transition(
+                    ServicePhase::Stopping(then, attempts + 1),
                     vec![action],
-                    "the application does not stop: it is killed",
+                    "the application did not stop in time; killing it",
                     "killing",
                 );
-                self.deadline = Some(self.now + FORCE);
+                self.deadline = Some(self.now + FORCE_TIMEOUT);
                 Some(step)
             }
             _ => None,
         }
     }
 
-    fn begin(&mut self, reason: &str, code: &'static str) -> ServiceStep {
-        let step = self.go(
+    fn begin_start(&mut self, reason: &str, code: &'static str) -> ServiceStep {
+        let step = self.transition(
             ServicePhase::Starting,
             vec![ServiceAction::Start],
             reason,
@@ -288,8 +294,8 @@ impl ServiceMachine {
         step
     }
 
-    fn end(&mut self, then: AfterStop, reason: &str, code: &'static str) -> ServiceStep {
-        let step = self.go(
+    fn begin_stop(&mut self, then: AfterStop, reason: &str, code: &'static str) -> ServiceStep {
+        let step = self.transition(
             ServicePhase::Stopping(then, 0),
             vec![ServiceAction::Stop],
             reason,
@@ -299,7 +305,7 @@ impl ServiceMachine {
         step
     }
 
-    fn go(
+    fn transition(
         &mut self,
         to: ServicePhase,
         actions: Vec<ServiceAction>,
@@ -330,96 +336,96 @@ mod tests {
     fn up() -> ServiceMachine {
         let mut machine = ServiceMachine::new(None, at(0));
         assert_eq!(
-            machine.on(at(0), ServiceEvent::Start)[0].actions,
+            machine.handle(at(0), ServiceEvent::Start)[0].actions,
             [ServiceAction::Start]
         );
-        machine.on(at(1), ServiceEvent::AppStarted);
-        assert!(machine.serves());
+        machine.handle(at(1), ServiceEvent::AppStarted);
+        assert!(machine.is_serving());
         machine
     }
 
     #[test]
-    fn failures_are_answered_by_restarts_until_there_were_too_many() {
+    fn failures_restart_until_the_budget_is_exhausted() {
         let mut machine = up();
         for (round, pause) in [0, 2, 4].into_iter().enumerate() {
             let now = 10 + round as u64 * 10;
             let step = machine
-                .on(at(now), ServiceEvent::AppFailed("died".into()))
+                .handle(at(now), ServiceEvent::AppFailed("died".into()))
                 .remove(0);
             assert_eq!(
                 (step.code, step.actions),
                 ("restart", vec![ServiceAction::Stop])
             );
-            let stopped = machine.on(at(now), ServiceEvent::AppStopped);
+            let stopped = machine.handle(at(now), ServiceEvent::AppStopped);
             assert_eq!(
                 (machine.state(), stopped.len()),
                 ("WAIT", if pause == 0 { 2 } else { 1 }),
-                "a first restart is immediate"
+                "the first restart is immediate"
             );
             assert!(
                 pause == 0
                     || machine
                         .reason()
                         .0
-                        .ends_with(&format!("starts in {pause} s")),
+                        .ends_with(&format!("starting in {pause} s")),
                 "{:?}",
                 machine.reason()
             );
             assert!(
                 pause == 0
                     || machine
-                        .on(at(now + pause - 1), ServiceEvent::Tick)
+                        .handle(at(now + pause - 1), ServiceEvent::Tick)
                         .is_empty()
             );
             assert!(
                 pause == 0
-                    || machine.on(at(now + pause), ServiceEvent::Tick)[0].actions
+                    || machine.handle(at(now + pause), ServiceEvent::Tick)[0].actions
                         == [ServiceAction::Start]
             );
-            machine.on(at(now + 5), ServiceEvent::AppStarted);
+            machine.handle(at(now + 5), ServiceEvent::AppStarted);
         }
         assert_eq!(
-            machine.on(at(50), ServiceEvent::AppFailed("died".into()))[0].code,
+            machine.handle(at(50), ServiceEvent::AppFailed("died".into()))[0].code,
             "exhausted"
         );
-        machine.on(at(51), ServiceEvent::AppStopped);
+        machine.handle(at(51), ServiceEvent::AppStopped);
         assert_eq!((machine.state(), machine.reason().1), ("STOP", "exhausted"));
-        machine.on(at(52), ServiceEvent::Reset);
+        machine.handle(at(52), ServiceEvent::Reset);
         assert_eq!(
-            machine.on(at(53), ServiceEvent::Start)[0].actions,
+            machine.handle(at(53), ServiceEvent::Start)[0].actions,
             [ServiceAction::Start]
         );
     }
 
     #[test]
-    fn what_does_not_stop_is_forced_and_then_killed() {
+    fn stop_timeout_escalates_to_force_then_kill() {
         let mut machine = up();
-        machine.on(at(10), ServiceEvent::Stop);
+        machine.handle(at(10), ServiceEvent::Stop);
         assert_eq!(
-            machine.on(at(4000), ServiceEvent::Tick)[0].actions,
+            machine.handle(at(4000), ServiceEvent::Tick)[0].actions,
             [ServiceAction::Force]
         );
         assert_eq!(
-            machine.on(at(4011), ServiceEvent::Tick)[0].actions,
+            machine.handle(at(4011), ServiceEvent::Tick)[0].actions,
             [ServiceAction::Kill]
         );
-        machine.on(at(4012), ServiceEvent::AppStopped);
+        machine.handle(at(4012), ServiceEvent::AppStopped);
         assert_eq!(machine.state(), "STOP");
     }
 
     #[test]
-    fn a_check_that_wants_to_wait_lets_it_wait_also_before_the_start() {
+    fn wait_suspends_the_service_and_blocks_a_start() {
         let mut machine = up();
-        machine.on(at(10), ServiceEvent::Wait("no disk".into()));
-        machine.on(at(11), ServiceEvent::AppStopped);
+        machine.handle(at(10), ServiceEvent::Wait("no disk".into()));
+        machine.handle(at(11), ServiceEvent::AppStopped);
         assert_eq!((machine.state(), machine.reason().0), ("WAIT", "no disk"));
         assert_eq!(
-            machine.on(at(12), ServiceEvent::Well)[0].actions,
+            machine.handle(at(12), ServiceEvent::WaitCleared)[0].actions,
             [ServiceAction::Start]
         );
         let mut machine = ServiceMachine::new(None, at(0));
-        machine.on(at(0), ServiceEvent::Wait("no disk".into()));
-        machine.on(at(1), ServiceEvent::Start);
+        machine.handle(at(0), ServiceEvent::Wait("no disk".into()));
+        machine.handle(at(1), ServiceEvent::Start);
         assert_eq!(machine.state(), "WAIT");
     }
 }

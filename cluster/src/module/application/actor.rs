@@ -1,13 +1,16 @@
-//! The thread behind an application: takes orders and ends of processes, one after the other, and waits for nothing else. After a restart
-//! of the daemon it takes over what another one started.
+//! The thread that manages one application.
+//!
+//! It handles commands and process exits one at a time and blocks on nothing else. After a daemon
+//! restart, it adopts the application that the previous daemon started.
 
 mod stop;
 
-use super::{AppEvent, ApplicationOrder, ApplicationSink, Spec, StartRecord};
+use super::{ActorMessage, AppEvent, ApplicationSink, ApplicationSpec, StartRecord};
 use crate::config::Launch;
-use crate::module::output::{Output, say};
+use crate::module::output::{OutputReader, log_message};
 use crate::module::process::{
-    Plan, Process, ProcessEnd, ProcessIdentity, session, signal_session, words,
+    CommandSpec, Process, ProcessExit, ProcessIdentity, describe_spawn_error, session_members,
+    signal_session,
 };
 use crate::module::systemd::UnitState;
 use crate::module::{CallContext, limits};
@@ -19,27 +22,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// Where it stands.
+/// The lifecycle stage of the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ApplicationStage {
-    /// Nothing runs.
+    /// Nothing is running.
     Down,
-    /// The start has not come to its end.
+    /// The start has not completed yet.
     Starting,
-    /// It runs.
+    /// The application is running.
     Up,
-    /// It did not start, or ended by itself: parts of it may run.
+    /// The application failed to start or exited unexpectedly. Parts of it may still be running.
     Broken,
-    /// Asked to stop.
+    /// A stop is in progress.
     Stopping,
-    /// Being killed.
+    /// The application is being killed.
     Killing,
 }
 
-/// What a process is there for.
+/// The role of a monitored process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProcessPurpose {
-    /// The program in the foreground.
+    /// The application itself, running in the foreground.
     Main,
     Start,
     Stop,
@@ -56,53 +59,54 @@ impl ProcessPurpose {
     }
 }
 
-struct Watched {
+struct MonitoredProcess {
     token: u64,
     identity: ProcessIdentity,
     purpose: ProcessPurpose,
     name: String,
-    /// Its end was made here and means nothing.
+    /// Whether this actor killed the process, so that its exit status is ignored.
     killed: bool,
 }
 
 pub(super) struct Actor {
-    spec: Spec,
+    spec: ApplicationSpec,
     report: ApplicationSink,
-    orders: Sender<ApplicationOrder>,
-    taken: Receiver<ApplicationOrder>,
+    sender: Sender<ActorMessage>,
+    receiver: Receiver<ActorMessage>,
     running: Arc<AtomicBool>,
-    output: Output,
+    output: OutputReader,
     stage: ApplicationStage,
-    /// The session of what was started.
+    /// The leader of the application's session.
     leader: Option<ProcessIdentity>,
-    watched: Vec<Watched>,
+    watched: Vec<MonitoredProcess>,
     next_token: u64,
-    /// The gentle way is over.
+    /// Whether the stop has escalated to force.
     forced: bool,
-    /// All was done that makes it stop; it only has to.
-    told: bool,
+    /// Whether all steps to stop the application are done, so that only its exit is outstanding.
+    stop_issued: bool,
     sweeping: bool,
-    asking: bool,
-    /// Only systemd knows whether the unit is over.
-    ask_at_the_end: bool,
-    wake: Option<Instant>,
-    nap: Duration,
+    unit_query_pending: bool,
+    /// Whether to query systemd after the sweep, because only systemd knows if the unit has
+    /// stopped.
+    verify_unit_after_sweep: bool,
+    wake_at: Option<Instant>,
+    poll_interval: Duration,
 }
 
 impl Actor {
     pub(super) fn new(
-        spec: Spec,
+        spec: ApplicationSpec,
         report: ApplicationSink,
-        orders: Sender<ApplicationOrder>,
-        taken: Receiver<ApplicationOrder>,
+        sender: Sender<ActorMessage>,
+        receiver: Receiver<ActorMessage>,
         running: Arc<AtomicBool>,
     ) -> io::Result<Actor> {
-        let output = Output::open(&spec.file("out"), spec.log.clone())?;
+        let output = OutputReader::open(&spec.file("out"), spec.log.clone())?;
         Ok(Actor {
             spec,
             report,
-            orders,
-            taken,
+            sender,
+            receiver,
             running,
             output,
             stage: ApplicationStage::Down,
@@ -110,56 +114,57 @@ impl Actor {
             watched: Vec::new(),
             next_token: 0,
             forced: false,
-            told: false,
+            stop_issued: false,
             sweeping: false,
-            asking: false,
-            ask_at_the_end: false,
-            wake: None,
-            nap: limits::LOOK,
+            unit_query_pending: false,
+            verify_unit_after_sweep: false,
+            wake_at: None,
+            poll_interval: limits::PROCESS_POLL_MIN,
         })
     }
 
     pub(super) fn run(mut self) {
         loop {
-            let order = match self.wake {
-                Some(at) => self.taken.recv_deadline(at),
+            let message = match self.wake_at {
+                Some(at) => self.receiver.recv_deadline(at),
                 None => self
-                    .taken
+                    .receiver
                     .recv()
                     .map_err(|_| RecvTimeoutError::Disconnected),
             };
-            match order {
-                Ok(ApplicationOrder::End) | Err(RecvTimeoutError::Disconnected) => return,
-                Ok(order) => self.on(order),
+            match message {
+                Ok(ActorMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
+                Ok(message) => self.handle(message),
                 Err(RecvTimeoutError::Timeout) => {
-                    self.wake = None;
+                    self.wake_at = None;
                     self.tick();
                 }
             }
         }
     }
 
-    fn on(&mut self, order: ApplicationOrder) {
-        match order {
-            ApplicationOrder::Start(context) => self.start(&context),
-            ApplicationOrder::Stop(context) => self.stop(&context),
-            ApplicationOrder::Force(context) => self.force(&context),
-            ApplicationOrder::Kill(context) => self.kill(&context),
-            ApplicationOrder::Adopt(answer) => {
+    fn handle(&mut self, message: ActorMessage) {
+        match message {
+            ActorMessage::Start(context) => self.start(&context),
+            ActorMessage::Stop(context) => self.stop(&context),
+            ActorMessage::Force(context) => self.force(&context),
+            ActorMessage::Kill(context) => self.kill(&context),
+            ActorMessage::Adopt(reply) => {
                 let found = self.adopt();
-                let there = !matches!(found, Discovered::Nothing);
-                if there {
-                    // Whoever asked may rely on it at once; where it stands in truth is said next.
+                let exists = !matches!(found, Discovered::Nothing);
+                if exists {
+                    // `is_running` must be true as soon as the caller gets the reply. The actual
+                    // stage is set next.
                     self.enter(ApplicationStage::Starting);
                 }
-                // Who asked may have gone.
-                let _ = answer.send(there);
-                self.go_on(found);
+                // The caller may have stopped waiting.
+                let _ = reply.send(exists);
+                self.resume(found);
             }
-            ApplicationOrder::Ended(token, end) => self.ended(token, end),
-            ApplicationOrder::Unit(state) => self.unit(state),
-            ApplicationOrder::Swept(left) => self.swept(left),
-            ApplicationOrder::End => {}
+            ActorMessage::ProcessExited(token, end) => self.on_process_exit(token, end),
+            ActorMessage::UnitPolled(state) => self.on_unit_state(state),
+            ActorMessage::SweepFinished(remaining) => self.on_sweep_finished(remaining),
+            ActorMessage::Shutdown => {}
         }
     }
 
@@ -170,8 +175,8 @@ impl Actor {
             .map(|application| application.launch.clone())
     }
 
-    fn say(&self, text: impl Into<String>) {
-        say(&self.spec.log, text);
+    fn log(&self, text: impl Into<String>) {
+        log_message(&self.spec.log, text);
     }
 
     fn start(&mut self, context: &CallContext) {
@@ -179,11 +184,13 @@ impl Actor {
             ApplicationStage::Up => return (self.report)(AppEvent::Started),
             ApplicationStage::Starting => return,
             ApplicationStage::Stopping | ApplicationStage::Killing => {
-                return (self.report)(AppEvent::Failed("it is still being stopped".to_owned()));
-            }
-            ApplicationStage::Broken if self.alive() => {
                 return (self.report)(AppEvent::Failed(
-                    "parts of what was started before still run".to_owned(),
+                    "the application is still stopping".to_owned(),
+                ));
+            }
+            ApplicationStage::Broken if self.is_alive() => {
+                return (self.report)(AppEvent::Failed(
+                    "processes from the previous start are still running".to_owned(),
                 ));
             }
             ApplicationStage::Broken | ApplicationStage::Down => {}
@@ -191,36 +198,36 @@ impl Actor {
         if self.watched.is_empty() {
             self.output.reset();
         }
-        (self.forced, self.told, self.leader) = (false, false, None);
+        (self.forced, self.stop_issued, self.leader) = (false, false, None);
         self.enter(ApplicationStage::Starting);
-        let begun = match self.launch() {
-            None => return self.started(),
+        let spawned = match self.launch() {
+            None => return self.on_started(),
             Some(Launch::Run(command)) => {
                 let command = command.into_iter().map(OsString::from).collect();
-                self.wake = Some(Instant::now() + limits::SETTLE);
-                self.begin(ProcessPurpose::Main, self.scoped(command), context)
+                self.wake_at = Some(Instant::now() + limits::STARTUP_SETTLE_TIME);
+                self.spawn_process(ProcessPurpose::Main, self.scoped(command), context)
             }
             Some(Launch::Scripts { start, .. }) => {
-                let command = vec![self.spec.folder.join(start).into_os_string()];
-                self.begin(ProcessPurpose::Start, self.scoped(command), context)
+                let command = vec![self.spec.module_dir.join(start).into_os_string()];
+                self.spawn_process(ProcessPurpose::Start, self.scoped(command), context)
             }
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.begin(
+                Some(systemd) => self.spawn_process(
                     ProcessPurpose::Start,
-                    systemd.control(&["start"], &unit),
+                    systemd.systemctl_command(&["start"], &unit),
                     context,
                 ),
                 None => Err(format!(
-                    "unit {unit} needs systemd, which does not run here: use `run`, or start and stop scripts"
+                    "unit {unit} needs systemd, which is not running on this machine; use `run`, or start and stop scripts"
                 )),
             },
         };
-        match begun {
+        match spawned {
             Ok(identity) => {
                 self.leader = (!self.is_unit()).then_some(identity);
-                self.record(false);
+                self.write_record(false);
             }
-            Err(why) => self.failed(why),
+            Err(reason) => self.on_failed(reason),
         }
     }
 
@@ -230,12 +237,12 @@ impl Actor {
 
     fn scoped(&self, command: Vec<OsString>) -> Vec<OsString> {
         match &self.spec.systemd {
-            Some(systemd) => systemd.scoped(self.spec.module(), command),
+            Some(systemd) => systemd.scoped_command(self.spec.module(), command),
             None => command,
         }
     }
 
-    fn begin(
+    fn spawn_process(
         &mut self,
         purpose: ProcessPurpose,
         command: Vec<OsString>,
@@ -257,34 +264,34 @@ impl Actor {
             .spec
             .environment
             .values(context, purpose == ProcessPurpose::Force);
-        let plan = Plan {
+        let plan = CommandSpec {
             command,
             environment,
-            folder: self.spec.folder.clone(),
+            working_dir: self.spec.module_dir.clone(),
         };
         let started = plan.spawn(self.output.file());
         let process = started.map_err(|error| {
             format!(
                 "{name} ({}) cannot be started: {}",
                 plan.name(),
-                words(&error)
+                describe_spawn_error(&error)
             )
         })?;
-        self.watch(process, purpose, name)
+        self.monitor(process, purpose, name)
     }
 
-    fn watch(
+    fn monitor(
         &mut self,
         mut process: Process,
         purpose: ProcessPurpose,
         name: String,
     ) -> Result<ProcessIdentity, String> {
-        let (token, identity, orders) = (self.next_token, process.identity, self.orders.clone());
+        let (token, identity, sender) = (self.next_token, process.identity, self.sender.clone());
         self.next_token += 1;
         let wait = move || {
             if let Some(end) = process.wait(None) {
-                // The application's thread may be over.
-                let _ = orders.send(ApplicationOrder::Ended(token, end));
+                // The actor may have exited.
+                let _ = sender.send(ActorMessage::ProcessExited(token, end));
             }
         };
         if let Err(error) = thread::Builder::new()
@@ -292,9 +299,9 @@ impl Actor {
             .spawn(wait)
         {
             signal_session(identity, Signal::KILL);
-            return Err(format!("{name} cannot be watched: {error}"));
+            return Err(format!("failed to monitor {name}: {error}"));
         }
-        self.watched.push(Watched {
+        self.watched.push(MonitoredProcess {
             token,
             identity,
             purpose,
@@ -304,17 +311,19 @@ impl Actor {
         Ok(identity)
     }
 
-    fn started(&mut self) {
+    fn on_started(&mut self) {
         self.enter(ApplicationStage::Up);
-        self.record(true);
-        self.wake = self.is_unit().then(|| Instant::now() + limits::UNIT_LOOK);
+        self.write_record(true);
+        self.wake_at = self
+            .is_unit()
+            .then(|| Instant::now() + limits::UNIT_POLL_INTERVAL);
         (self.report)(AppEvent::Started);
     }
 
-    fn failed(&mut self, why: String) {
+    fn on_failed(&mut self, reason: String) {
         self.enter(ApplicationStage::Broken);
-        self.wake = None;
-        (self.report)(AppEvent::Failed(why));
+        self.wake_at = None;
+        (self.report)(AppEvent::Failed(reason));
     }
 
     fn enter(&mut self, stage: ApplicationStage) {
@@ -323,7 +332,7 @@ impl Actor {
             .store(stage != ApplicationStage::Down, Ordering::Release);
     }
 
-    fn record(&self, started: bool) {
+    fn write_record(&self, started: bool) {
         let launch = match self.launch() {
             None => return,
             Some(Launch::Scripts { .. }) => "scripts",
@@ -332,11 +341,11 @@ impl Actor {
         };
         let path = self.spec.file("app.json");
         if let Err(error) = StartRecord::new(launch, self.leader, started).write(&path) {
-            self.say(format!("cannot record in {} what runs ({error}): a daemon that starts anew will not find it", path.display()));
+            self.log(format!("failed to write the start record {} ({error}); a restarted daemon will not find the application", path.display()));
         }
     }
 
-    fn ended(&mut self, token: u64, end: ProcessEnd) {
+    fn on_process_exit(&mut self, token: u64, end: ProcessExit) {
         let Some(at) = self
             .watched
             .iter()
@@ -346,32 +355,35 @@ impl Actor {
         };
         let watched = self.watched.remove(at);
         self.output.drain();
-        let told = format!("{} {end}", watched.name);
+        let description = format!("{} {end}", watched.name);
         match (watched.purpose, self.stage) {
-            (_, ApplicationStage::Stopping) if watched.killed => self.look(),
+            (_, ApplicationStage::Stopping) if watched.killed => self.poll_stopped(),
             _ if watched.killed => {}
             (ProcessPurpose::Main, ApplicationStage::Starting | ApplicationStage::Up) => {
-                self.failed(told)
+                self.on_failed(description)
             }
-            (ProcessPurpose::Start, ApplicationStage::Starting) if end.well() => self.started(),
-            (ProcessPurpose::Start, ApplicationStage::Starting) => self.failed(told),
+            (ProcessPurpose::Start, ApplicationStage::Starting) if end.success() => {
+                self.on_started()
+            }
+            (ProcessPurpose::Start, ApplicationStage::Starting) => self.on_failed(description),
             (ProcessPurpose::Main, ApplicationStage::Stopping) => {
-                // It was asked first, so that it could stop its own; what is left is asked now.
+                // The main process was signalled first so that it could stop its children. Now
+                // signal any that remain.
                 if let Some(leader) = self.leader {
                     signal_session(leader, Signal::TERM);
                 }
-                self.look();
+                self.poll_stopped();
             }
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Stopping) => {
-                self.stop_ended(watched.purpose, end, &told)
+                self.on_stop_script_exit(watched.purpose, end, &description)
             }
             (ProcessPurpose::Force, ApplicationStage::Killing)
                 if self.is_unit() && !self.sweeping =>
             {
-                self.after_force()
+                self.stop_killed_unit()
             }
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Killing)
-                if !self.sweeping && self.no_stopping() =>
+                if !self.sweeping && self.has_no_stop_script() =>
             {
                 self.begin_sweep(true)
             }
@@ -379,8 +391,8 @@ impl Actor {
         }
     }
 
-    /// No stop script runs.
-    fn no_stopping(&self) -> bool {
+    /// Returns true if no stop script is running.
+    fn has_no_stop_script(&self) -> bool {
         !self.watched.iter().any(|watched| {
             !watched.killed
                 && matches!(
@@ -392,9 +404,11 @@ impl Actor {
 
     fn tick(&mut self) {
         match self.stage {
-            ApplicationStage::Starting if self.of(ProcessPurpose::Main).is_some() => self.started(),
-            ApplicationStage::Up if self.is_unit() => self.ask_unit(),
-            ApplicationStage::Stopping => self.look(),
+            ApplicationStage::Starting if self.find_process(ProcessPurpose::Main).is_some() => {
+                self.on_started()
+            }
+            ApplicationStage::Up if self.is_unit() => self.query_unit(),
+            ApplicationStage::Stopping => self.poll_stopped(),
             ApplicationStage::Killing if !self.sweeping => {
                 self.kill_scripts();
                 self.begin_sweep(true);
@@ -403,98 +417,104 @@ impl Actor {
         }
     }
 
-    fn alive(&self) -> bool {
+    fn is_alive(&self) -> bool {
         !self.watched.is_empty()
             || self
                 .leader
-                .is_some_and(|leader| !session(leader).is_empty())
+                .is_some_and(|leader| !session_members(leader).is_empty())
     }
 
-    /// Whether it is over, once all was done for it.
-    fn look(&mut self) {
-        if !self.told {
+    /// Checks whether the application has exited, once all stop steps are done.
+    fn poll_stopped(&mut self) {
+        if !self.stop_issued {
             return;
         }
-        if !self.alive() {
-            // What left its session is still in its scope.
+        if !self.is_alive() {
+            // Processes that left the session are still in the systemd scope.
             let scoped = self.spec.systemd.is_some() && !self.is_unit();
             return if scoped {
                 self.begin_sweep(false)
             } else {
-                self.stopped()
+                self.on_stopped()
             };
         }
-        self.wake = Some(Instant::now() + self.nap);
-        let nap = (self.nap * 2).min(limits::LOOK_MAX);
-        if nap == limits::LOOK_MAX && self.nap != nap {
-            let left: Vec<String> = self
+        self.wake_at = Some(Instant::now() + self.poll_interval);
+        let poll_interval = (self.poll_interval * 2).min(limits::PROCESS_POLL_MAX);
+        if poll_interval == limits::PROCESS_POLL_MAX && self.poll_interval != poll_interval {
+            let remaining: Vec<String> = self
                 .leader
-                .map(session)
+                .map(session_members)
                 .unwrap_or_default()
                 .iter()
                 .map(|s| format!("{} (pid {})", s.name, s.pid))
                 .collect();
-            self.say(format!(
-                "waits for the end of {}",
-                if left.is_empty() {
+            self.log(format!(
+                "waiting for {} to exit",
+                if remaining.is_empty() {
                     "its scripts".to_owned()
                 } else {
-                    left.join(", ")
+                    remaining.join(", ")
                 }
             ));
         }
-        self.nap = nap;
+        self.poll_interval = poll_interval;
     }
 
-    fn ask_unit(&mut self) {
-        let (Some(Launch::Unit(unit)), Some(systemd), false) =
-            (self.launch(), self.spec.systemd.clone(), self.asking)
-        else {
+    fn query_unit(&mut self) {
+        let (Some(Launch::Unit(unit)), Some(systemd), false) = (
+            self.launch(),
+            self.spec.systemd.clone(),
+            self.unit_query_pending,
+        ) else {
             return;
         };
-        let orders = self.orders.clone();
-        let ask = move || {
-            let state = systemd.ask(&unit, limits::UNIT_ANSWER);
-            // When the system goes down, systemd stops the unit in the same moment in which it tells the daemon to: that is no failure.
-            let told = state.as_ref().is_ok_and(UnitState::over) && systemd.goes_down();
-            let state = if told {
-                Err(format!("unit {unit} stops with the system"))
+        let sender = self.sender.clone();
+        let query = move || {
+            let state = systemd.unit_state(&unit, limits::SYSTEMD_TIMEOUT);
+            // At system shutdown, systemd stops the unit and the daemon at the same time. That is
+            // not a failure.
+            let is_system_shutdown =
+                state.as_ref().is_ok_and(UnitState::is_stopped) && systemd.is_shutting_down();
+            let state = if is_system_shutdown {
+                Err(format!(
+                    "unit {unit} is stopping because the system is shutting down"
+                ))
             } else {
                 state
             };
-            // The application's thread may be over.
-            let _ = orders.send(ApplicationOrder::Unit(state));
+            // The actor may have exited.
+            let _ = sender.send(ActorMessage::UnitPolled(state));
         };
         match thread::Builder::new()
             .name("app-unit".to_owned())
-            .spawn(ask)
+            .spawn(query)
         {
-            Ok(_) => self.asking = true,
-            Err(_) => self.wake = Some(Instant::now() + limits::UNIT_LOOK),
+            Ok(_) => self.unit_query_pending = true,
+            Err(_) => self.wake_at = Some(Instant::now() + limits::UNIT_POLL_INTERVAL),
         }
     }
 
-    fn unit(&mut self, state: Result<UnitState, String>) {
-        self.asking = false;
+    fn on_unit_state(&mut self, state: Result<UnitState, String>) {
+        self.unit_query_pending = false;
         if self.stage != ApplicationStage::Up {
             return;
         }
         match state {
-            Ok(state) if state.over() => {
+            Ok(state) if state.is_stopped() => {
                 let Some(Launch::Unit(unit)) = self.launch() else {
                     return;
                 };
-                return self.failed(format!("unit {unit} {}", state.words()));
+                return self.on_failed(format!("unit {unit} {}", state.describe()));
             }
             Ok(_) => {}
-            // systemd that does not answer is not the application's failure.
-            Err(why) => self.say(why),
+            // An unresponsive systemd is not a failure of the application.
+            Err(reason) => self.log(reason),
         }
-        self.wake = Some(Instant::now() + limits::UNIT_LOOK);
+        self.wake_at = Some(Instant::now() + limits::UNIT_POLL_INTERVAL);
     }
 }
 
-/// What is there.
+/// The result of searching for an application that a previous daemon started.
 enum Discovered {
     Nothing,
     Up,
@@ -510,7 +530,7 @@ impl Actor {
             Ok(_) => return Discovered::Nothing,
             Err(error) => {
                 return Discovered::Broken(format!(
-                    "the record of what runs ({}) cannot be read: {error}",
+                    "cannot read the start record ({}): {error}",
                     path.display()
                 ));
             }
@@ -521,27 +541,27 @@ impl Actor {
             (Some(Launch::Run(_)), Some(process)) => {
                 Discovered::Process(process, ProcessPurpose::Main, "the application")
             }
-            (Some(Launch::Run(_)), None) => {
-                Discovered::Broken("the application ended while no daemon watched it".to_owned())
-            }
+            (Some(Launch::Run(_)), None) => Discovered::Broken(
+                "the application exited while the daemon was not running".to_owned(),
+            ),
             (Some(Launch::Scripts { .. }), Some(process)) if !record.started => {
                 Discovered::Process(process, ProcessPurpose::Start, "the start script")
             }
-            (Some(Launch::Scripts { .. }), _) if !record.started => {
-                Discovered::Broken("the start script ended while no daemon watched it".to_owned())
-            }
+            (Some(Launch::Scripts { .. }), _) if !record.started => Discovered::Broken(
+                "the start script exited while the daemon was not running".to_owned(),
+            ),
             (Some(Launch::Scripts { .. } | Launch::Unit(_)), _) => Discovered::Up,
             (None, _) => Discovered::Nothing,
         }
     }
 
-    fn go_on(&mut self, found: Discovered) {
+    fn resume(&mut self, found: Discovered) {
         match found {
             Discovered::Nothing => {}
-            Discovered::Broken(why) => self.failed(why),
+            Discovered::Broken(reason) => self.on_failed(reason),
             Discovered::Up => {
                 self.enter(ApplicationStage::Up);
-                self.wake = self.is_unit().then(Instant::now);
+                self.wake_at = self.is_unit().then(Instant::now);
             }
             Discovered::Process(process, purpose, name) => {
                 self.enter(if purpose == ProcessPurpose::Main {
@@ -549,8 +569,8 @@ impl Actor {
                 } else {
                     ApplicationStage::Starting
                 });
-                if let Err(why) = self.watch(process, purpose, name.to_owned()) {
-                    self.failed(why);
+                if let Err(reason) = self.monitor(process, purpose, name.to_owned()) {
+                    self.on_failed(reason);
                 }
             }
         }

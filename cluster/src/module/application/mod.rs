@@ -1,11 +1,13 @@
-//! One module's application on this node: started, watched, stopped, killed, as the failover machine says. It has no clock
-//! for what takes too long: the machine has one, and calls `stop`, then `force_stop` or `kill`.
+//! Starts, monitors, stops and kills a module's application on behalf of the failover state
+//! machine.
 //!
-//! What must hold:
-//! - `Stopped` is said only when nothing of what was started here runs any more;
-//! - the application never depends on this process: no pipe of ours, no process group of ours, and a record by which
-//!   another daemon finds it ([`ApplicationRunner::adopt`]);
-//! - a call never waits for a process.
+//! Timeouts are enforced by the state machine, which calls `stop` and then `force_stop` or `kill`.
+//!
+//! Invariants:
+//! - `Stopped` is reported only when none of the started processes is running.
+//! - The application never depends on the daemon process. It shares no pipe or process group with
+//!   it, and a record lets a restarted daemon find it ([`ApplicationRunner::adopt`]).
+//! - No call waits for a process.
 
 mod actor;
 #[cfg(test)]
@@ -16,10 +18,12 @@ use super::systemd::Systemd;
 use super::{CallContext, Environment};
 use crate::config;
 use crate::module::limits;
-use crate::module::output::say;
-use crate::module::process::{ProcessIdentity, Stat, session, signal_one, signal_session};
+use crate::module::output::log_message;
+use crate::module::process::{
+    ProcessIdentity, ProcessStat, session_members, signal_process, signal_session,
+};
 use crossbeam::channel::{Sender, bounded, unbounded};
-use fsrepl::node::holders::{HeldBy, Holder, holders};
+use fsrepl::node::holders::{HeldBy, Holder, find_holders};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -29,28 +33,31 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-/// What an application is, on this node.
+/// The definition of an application on this node.
 #[derive(Clone)]
-pub struct Spec {
-    /// What its scripts are told.
+pub struct ApplicationSpec {
+    /// The environment of its scripts.
     pub environment: Environment,
-    /// The module's folder: where its scripts are, and where everything works.
-    pub folder: PathBuf,
-    /// What runs; none: only data and addresses, which start and stop at once.
+    /// The module directory, which contains the scripts and is the working directory of all
+    /// commands.
+    pub module_dir: PathBuf,
+    /// The application to run. With `None`, the module has only data and addresses, and starting
+    /// and stopping complete immediately.
     pub application: Option<config::Application>,
-    /// Where the run record and the output are (`MODULE.app.json`, `MODULE.out`); must be there, and must not outlive a
-    /// boot.
+    /// The directory for the start record and the output (`MODULE.app.json`, `MODULE.out`). It must
+    /// exist and must not survive a reboot.
     pub run: PathBuf,
-    /// systemd, where it runs.
+    /// The systemd interface, if systemd is running.
     pub systemd: Option<Systemd>,
-    /// Processes that hold the directories by right, above all the module's engine. Asked before each round of killing.
+    /// Returns the PIDs that may legitimately hold the directories, above all the module's engine.
+    /// It is called before each round of killing.
     pub spared: Arc<dyn Fn() -> Vec<u32> + Send + Sync>,
     /// The module's log.
     pub log: OutputSink,
 }
 
-impl Spec {
-    /// Its name, for sentences.
+impl ApplicationSpec {
+    /// Returns the module's name.
     pub fn module(&self) -> &str {
         &self.environment.module
     }
@@ -60,181 +67,197 @@ impl Spec {
     }
 }
 
-/// What happened to an application.
+/// A change in the state of an application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppEvent {
-    /// It runs.
+    /// The application is running.
     Started,
-    /// It did not start, or ended by itself.
+    /// The application failed to start or exited unexpectedly.
     Failed(String),
-    /// Nothing of it runs any more.
+    /// No process of the application is running any more.
     Stopped,
-    /// It was killed, and this is still there. [`ApplicationRunner::kill`] may be called again.
+    /// The described processes or unit survived a kill. [`ApplicationRunner::kill`] may be called
+    /// again.
     StillHeld(String),
 }
 
-/// Where events go. Called from the application's own thread; must not block for long.
+/// The callback that receives events. It is called from the runner's thread and must not block for
+/// long.
 pub type ApplicationSink = Arc<dyn Fn(AppEvent) + Send + Sync>;
 
-enum ApplicationOrder {
+enum ActorMessage {
     Start(CallContext),
     Stop(CallContext),
     Force(CallContext),
     Kill(CallContext),
     Adopt(Sender<bool>),
-    Ended(u64, super::process::ProcessEnd),
-    Unit(Result<super::systemd::UnitState, String>),
-    Swept(Option<String>),
-    End,
+    ProcessExited(u64, super::process::ProcessExit),
+    UnitPolled(Result<super::systemd::UnitState, String>),
+    SweepFinished(Option<String>),
+    Shutdown,
 }
 
-/// The application of one module. Dropping it leaves what runs as it is.
+/// Controls the application of one module. Dropping the runner leaves the application running.
 pub struct ApplicationRunner {
-    orders: Sender<ApplicationOrder>,
+    sender: Sender<ActorMessage>,
     running: Arc<AtomicBool>,
 }
 
 impl ApplicationRunner {
-    /// Nothing runs yet; see [`ApplicationRunner::adopt`].
+    /// Creates a runner in the stopped state. See [`ApplicationRunner::adopt`] for an application
+    /// that is already running.
     ///
     /// # Errors
-    /// The output file cannot be made, or a thread cannot be started.
-    pub fn new(spec: Spec, report: ApplicationSink) -> io::Result<ApplicationRunner> {
-        let (orders, taken) = unbounded();
+    /// Fails if the output file cannot be created or the thread cannot be started.
+    pub fn new(spec: ApplicationSpec, report: ApplicationSink) -> io::Result<ApplicationRunner> {
+        let (sender, receiver) = unbounded();
         let running = Arc::new(AtomicBool::new(false));
         let name = format!("app-{}", spec.module());
-        let actor = actor::Actor::new(spec, report, orders.clone(), taken, running.clone())?;
+        let actor = actor::Actor::new(spec, report, sender.clone(), receiver, running.clone())?;
         thread::Builder::new()
             .name(name)
             .spawn(move || actor.run())?;
-        Ok(ApplicationRunner { orders, running })
+        Ok(ApplicationRunner { sender, running })
     }
 
-    /// Starts it (→ [`AppEvent::Started`], [`AppEvent::Failed`]).
+    /// Starts the application. Reports [`AppEvent::Started`] or [`AppEvent::Failed`].
     pub fn start(&self, context: CallContext) {
-        self.order(ApplicationOrder::Start(context));
+        self.send(ActorMessage::Start(context));
     }
 
-    /// Stops it gently (→ [`AppEvent::Stopped`], sooner or later or never).
+    /// Stops the application gracefully. Reports [`AppEvent::Stopped`] once it has stopped, which
+    /// may never happen.
     pub fn stop(&self, context: CallContext) {
-        self.order(ApplicationOrder::Stop(context));
+        self.send(ActorMessage::Stop(context));
     }
 
-    /// Stops it without grace: the stop script with `UNDERSTUDY_FORCE=1`, or SIGKILL (→ [`AppEvent::Stopped`], or never).
+    /// Stops the application by force, using the stop script with `UNDERSTUDY_FORCE=1` or SIGKILL.
+    /// Reports [`AppEvent::Stopped`] once it has stopped, which may never happen.
     pub fn force_stop(&self, context: CallContext) {
-        self.order(ApplicationOrder::Force(context));
+        self.send(ActorMessage::Force(context));
     }
 
-    /// Kills it and everything that holds the module's directories (→ [`AppEvent::Stopped`], [`AppEvent::StillHeld`]).
-    /// Scripts that have not been called with force get [`super::limits::FORCE`] for that first: what they started may not
-    /// be a process of this machine at all.
+    /// Kills the application and every process that holds the module's directories. Reports
+    /// [`AppEvent::Stopped`] or [`AppEvent::StillHeld`].
+    ///
+    /// A stop script that has not yet been called with force first gets
+    /// [`super::limits::FORCE_STOP_TIMEOUT`] to run, because the application may not be a local
+    /// process at all.
     pub fn kill(&self, context: CallContext) {
-        self.order(ApplicationOrder::Kill(context));
+        self.send(ActorMessage::Kill(context));
     }
 
-    /// Finds the application that another daemon of this node started, and goes on watching it. Whether it is there;
-    /// one that ended meanwhile is reported as failed ([`AppEvent::Failed`]). To be called before anything else.
+    /// Resumes monitoring an application that a previous daemon on this node started. Call it
+    /// before any other method.
+    ///
+    /// Returns true if one was found. An application that has exited in the meantime is reported as
+    /// [`AppEvent::Failed`].
     pub fn adopt(&self) -> bool {
-        let (answer, answered) = bounded(1);
-        self.order(ApplicationOrder::Adopt(answer));
-        answered.recv().unwrap_or(false)
+        let (reply_tx, reply_rx) = bounded(1);
+        self.send(ActorMessage::Adopt(reply_tx));
+        reply_rx.recv().unwrap_or(false)
     }
 
-    /// Something of it may run: it was started, and has not been reported as stopped.
+    /// Returns true if the application was started and has not been reported as stopped, so parts
+    /// of it may be running.
     pub fn is_running(&self) -> bool {
         self.running.load(Ordering::Acquire)
     }
 
-    fn order(&self, order: ApplicationOrder) {
-        // The thread ends only with this.
-        let _ = self.orders.send(order);
+    fn send(&self, message: ActorMessage) {
+        // The thread exits only when the runner is dropped.
+        let _ = self.sender.send(message);
     }
 }
 
 impl Drop for ApplicationRunner {
     fn drop(&mut self) {
-        self.order(ApplicationOrder::End);
+        self.send(ActorMessage::Shutdown);
     }
 }
 
-/// What was started.
+/// The on-disk record of a started application.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartRecord {
-    /// Of this file.
+    /// The schema version of this file.
     pub schema: u32,
-    /// The boot in which it was started: numbers of processes mean nothing in another one.
+    /// The boot ID at the start. PIDs are meaningless in another boot.
     pub boot: String,
     /// `scripts`, `run` or `unit`
     pub launch: String,
-    /// The process that leads the session; none for a unit. The number is that of its process group as well.
+    /// The session leader, whose PID is also the process group ID. It is `None` for a unit.
     pub leader: Option<ProcessIdentity>,
-    /// The start has come to its end well.
+    /// Whether the start completed successfully.
     pub started: bool,
 }
 
-/// The only schema there is.
+/// The only schema version so far.
 const SCHEMA: u32 = 1;
 
 impl StartRecord {
-    /// Of this boot.
+    /// Creates a record for the current boot.
     pub fn new(launch: &str, leader: Option<ProcessIdentity>, started: bool) -> StartRecord {
         StartRecord {
             schema: SCHEMA,
-            boot: boot(),
+            boot: current_boot_id(),
             launch: launch.to_owned(),
             leader,
             started,
         }
     }
 
-    /// Written in one go: another daemon sees the old one or the new one.
+    /// Writes the record atomically, so that another daemon sees either the old or the new one.
     ///
     /// # Errors
-    /// Of the file system.
+    /// Returns any file system error.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let text = serde_json::to_vec(self).map_err(io::Error::other)?;
-        let fresh = path.with_extension("json.new");
-        fs::write(&fresh, text)?;
-        fs::rename(fresh, path)
+        let temp_path = path.with_extension("json.new");
+        fs::write(&temp_path, text)?;
+        fs::rename(temp_path, path)
     }
 
-    /// What is recorded and means something now. A file that is not understood is an error: something may run.
+    /// Reads the record. Returns `None` if there is none or it is from another boot.
     ///
     /// # Errors
-    /// The file is there and cannot be read.
+    /// Fails if the file exists but cannot be read or parsed. The application may then still be
+    /// running.
     pub fn read(path: &Path) -> io::Result<Option<StartRecord>> {
         let file = match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
         let mut text = Vec::new();
-        file.take(limits::RECORD).read_to_end(&mut text)?;
+        file.take(limits::MAX_RECORD_BYTES).read_to_end(&mut text)?;
         let record: StartRecord = serde_json::from_slice(&text).map_err(io::Error::other)?;
         if record.schema != SCHEMA {
             return Err(io::Error::other(format!(
-                "schema {} is not known",
+                "unsupported schema {}",
                 record.schema
             )));
         }
-        Ok((record.boot == boot()).then_some(record))
+        Ok((record.boot == current_boot_id()).then_some(record))
     }
 
-    /// Nothing runs any more.
+    /// Removes the record after the application has stopped.
     pub fn remove(path: &Path) {
-        // Not there is as good.
+        // A missing file is not an error.
         let _ = fs::remove_file(path);
     }
 }
 
-fn boot() -> String {
+fn current_boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .unwrap_or_default()
         .trim()
         .to_owned()
 }
 
-/// Kills the sessions of `leaders` and what holds `directories`, but nobody in `spared`, this process and the first one.
-/// Each is named in the log. Gives back who is still there after [`limits::KILL_ROUNDS`] rounds.
+/// Kills the sessions of `leaders` and all processes that hold `directories`, and logs each killed
+/// holder.
+///
+/// Holders in `spared`, this process and PID 1 are exempt. Returns the processes that remain after
+/// [`limits::KILL_ROUNDS`] rounds.
 pub fn sweep(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
@@ -242,56 +265,56 @@ pub fn sweep(
     log: &OutputSink,
 ) -> Vec<Holder> {
     let mut pause = limits::KILL_PAUSE;
-    let mut named = Vec::new();
-    let mut left = Vec::new();
+    let mut logged = Vec::new();
+    let mut remaining = Vec::new();
     for _ in 0..limits::KILL_ROUNDS {
-        left = round(leaders, directories, spared, log, &mut named);
-        if left.is_empty() {
+        remaining = kill_round(leaders, directories, spared, log, &mut logged);
+        if remaining.is_empty() {
             break;
         }
         thread::sleep(pause);
         pause = (pause * 2).min(limits::KILL_PAUSE_MAX);
     }
-    left
+    remaining
 }
 
-fn round(
+fn kill_round(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,
     log: &OutputSink,
-    named: &mut Vec<ProcessIdentity>,
+    logged: &mut Vec<ProcessIdentity>,
 ) -> Vec<Holder> {
     let spared = spared();
     let mut found = Vec::new();
     for &leader in leaders {
-        found.extend(session(leader).into_iter().map(member));
+        found.extend(session_members(leader).into_iter().map(holder_from_stat));
         signal_session(leader, Signal::KILL);
     }
-    let foreign = |holder: &Holder| {
+    let is_killable = |holder: &Holder| {
         holder.pid != 1 && holder.pid != std::process::id() && !spared.contains(&holder.pid)
     };
     for holder in directories
         .iter()
-        .flat_map(|directory| holders(directory))
-        .filter(foreign)
+        .flat_map(|directory| find_holders(directory))
+        .filter(is_killable)
     {
-        // What has ended since holds nothing.
-        let Some(stat) = Stat::read(holder.pid).filter(|stat| !stat.over()) else {
+        // A process that has already exited holds nothing.
+        let Some(stat) = ProcessStat::read(holder.pid).filter(|stat| !stat.has_exited()) else {
             continue;
         };
         let process = ProcessIdentity {
             pid: stat.pid,
             start: stat.start,
         };
-        if !named.contains(&process) {
-            say(
+        if !logged.contains(&process) {
+            log_message(
                 log,
-                format!("kills {holder}: it holds what the module replicates"),
+                format!("killing {holder}: it is using a replicated directory"),
             );
-            named.push(process);
+            logged.push(process);
         }
-        signal_one(process, Signal::KILL);
+        signal_process(process, Signal::KILL);
         if found.iter().all(|other: &Holder| other.pid != holder.pid) {
             found.push(holder);
         }
@@ -299,7 +322,7 @@ fn round(
     found
 }
 
-fn member(stat: Stat) -> Holder {
-    let place = std::fs::read_link(format!("/proc/{}/cwd", stat.pid)).unwrap_or_default();
-    Holder::of(stat.pid, HeldBy::WorkingDirectory(place))
+fn holder_from_stat(stat: ProcessStat) -> Holder {
+    let cwd = std::fs::read_link(format!("/proc/{}/cwd", stat.pid)).unwrap_or_default();
+    Holder::from_pid(stat.pid, HeldBy::WorkingDirectory(cwd))
 }

@@ -1,10 +1,11 @@
-//! With real processes. Whatever a test starts lies in its own directory and is killed at its end.
+//! Tests with real processes. Each test uses its own directory and kills its processes when it
+//! ends.
 
 use super::*;
 use crate::config::Launch;
 use crate::module::CallContext;
 use crate::module::output::OutputLine;
-use crate::module::process::{ProcessIdentity, Stat, session, signal_one};
+use crate::module::process::{ProcessIdentity, ProcessStat, session_members, signal_process};
 use crossbeam::channel::Receiver;
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -13,9 +14,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Bench {
+struct Fixture {
     temp: tempfile::TempDir,
     launch: Option<Launch>,
     systemd: Option<Systemd>,
@@ -28,13 +29,13 @@ struct Running {
     events: Receiver<AppEvent>,
 }
 
-impl Bench {
-    fn new() -> Bench {
+impl Fixture {
+    fn new() -> Fixture {
         let temp = tempfile::tempdir().unwrap();
-        for folder in ["module", "run", "data"] {
-            fs::create_dir(temp.path().join(folder)).unwrap();
+        for dir in ["module", "run", "data"] {
+            fs::create_dir(temp.path().join(dir)).unwrap();
         }
-        Bench {
+        Fixture {
             temp,
             launch: None,
             systemd: None,
@@ -43,21 +44,21 @@ impl Bench {
         }
     }
 
-    fn scripts(start: &str, stop: &str) -> Bench {
-        let mut bench = Bench::new();
-        bench.script("start", start);
-        bench.script("stop", stop);
-        bench.launch = Some(Launch::Scripts {
+    fn scripts(start: &str, stop: &str) -> Fixture {
+        let mut fixture = Fixture::new();
+        fixture.script("start", start);
+        fixture.script("stop", stop);
+        fixture.launch = Some(Launch::Scripts {
             start: "start".into(),
             stop: "stop".into(),
         });
-        bench
+        fixture
     }
 
-    fn command(script: &str) -> Bench {
-        let mut bench = Bench::new();
-        bench.launch = Some(Launch::Run(["sh", "-c", script].map(str::to_owned).into()));
-        bench
+    fn command(script: &str) -> Fixture {
+        let mut fixture = Fixture::new();
+        fixture.launch = Some(Launch::Run(["sh", "-c", script].map(str::to_owned).into()));
+        fixture
     }
 
     fn script(&self, name: &str, text: &str) -> PathBuf {
@@ -72,10 +73,10 @@ impl Bench {
     }
 
     fn start(&self) -> Running {
-        let (told, events) = crossbeam::channel::unbounded();
+        let (sender, events) = crossbeam::channel::unbounded();
         let lines = self.lines.clone();
         let spared = self.spared.clone();
-        let spec = Spec {
+        let spec = ApplicationSpec {
             environment: Environment {
                 module: "db".into(),
                 node: "node1".into(),
@@ -84,35 +85,37 @@ impl Bench {
                 virtual_ips: vec!["10.0.0.100".parse().unwrap()],
                 variables: [("PORT".to_owned(), "5432".to_owned())].into(),
             },
-            folder: self.path("module"),
+            module_dir: self.path("module"),
             application: self.launch.clone().map(|launch| config::Application {
                 launch,
                 probe: None,
-                start_timeout: LONG,
-                stop_timeout: LONG,
+                start_timeout: TIMEOUT,
+                stop_timeout: TIMEOUT,
                 max_restarts: 3,
-                restart_window: LONG,
+                restart_window: TIMEOUT,
             }),
             run: self.path("run"),
             systemd: self.systemd.clone(),
             spared: Arc::new(move || spared.lock().clone()),
             log: Arc::new(move |line: OutputLine| lines.lock().push(line.text)),
         };
-        let app =
-            ApplicationRunner::new(spec, Arc::new(move |event| told.send(event).unwrap_or(())))
-                .unwrap();
+        let app = ApplicationRunner::new(
+            spec,
+            Arc::new(move |event| sender.send(event).unwrap_or(())),
+        )
+        .unwrap();
         Running { app, events }
     }
 
-    fn said(&self, text: &str) -> bool {
+    fn has_logged(&self, text: &str) -> bool {
         self.lines.lock().iter().any(|line| line.contains(text))
     }
 
-    fn wait_said(&self, text: &str) {
-        wait_for(text, || self.said(text));
+    fn wait_for_log(&self, text: &str) {
+        wait_for(text, || self.has_logged(text));
     }
 
-    fn number(&self, file: &str) -> u32 {
+    fn read_pid(&self, file: &str) -> u32 {
         let path = self.path(file);
         wait_for(file, || {
             fs::read_to_string(&path).is_ok_and(|text| text.ends_with('\n'))
@@ -121,9 +124,9 @@ impl Bench {
     }
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        // A test that failed in the middle leaves nothing behind.
+        // Clean up after a test that failed midway.
         if let Ok(Some(record)) = StartRecord::read(&self.path("run/db.app.json"))
             && let Some(leader) = record.leader
         {
@@ -134,16 +137,16 @@ impl Drop for Bench {
 
 impl Running {
     fn next(&self) -> AppEvent {
-        self.events.recv_timeout(LONG).expect("an event")
+        self.events.recv_timeout(TIMEOUT).expect("an event")
     }
 
-    fn up(&self) {
+    fn start_and_expect_started(&self) {
         self.app.start(CallContext::new("ALONE", "ALONE", "start"));
         assert_eq!(self.next(), AppEvent::Started);
         assert!(self.app.is_running());
     }
 
-    fn stops(&self) {
+    fn expect_stopped(&self) {
         assert_eq!(self.next(), AppEvent::Stopped);
         assert!(!self.app.is_running());
     }
@@ -153,37 +156,37 @@ fn stop() -> CallContext {
     CallContext::new("PRIM", "STOP", "stop")
 }
 
-fn wait_for(what: &str, holds: impl Fn() -> bool) {
-    let end = Instant::now() + LONG;
-    while !holds() {
-        assert!(Instant::now() < end, "{what} did not happen");
+fn wait_for(description: &str, condition: impl Fn() -> bool) {
+    let end = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < end, "timed out waiting for: {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-fn gone(pid: u32) -> bool {
-    Stat::read(pid).is_none_or(|stat| stat.over())
+fn has_exited(pid: u32) -> bool {
+    ProcessStat::read(pid).is_none_or(|stat| stat.has_exited())
 }
 
 #[test]
 fn nothing_to_run_starts_and_stops_at_once() {
-    let bench = Bench::new();
-    let running = bench.start();
-    running.up();
+    let fixture = Fixture::new();
+    let running = fixture.start();
+    running.start_and_expect_started();
     running.app.stop(stop());
-    running.stops();
+    running.expect_stopped();
     running.app.stop(stop());
-    running.stops();
+    running.expect_stopped();
 }
 
 #[test]
-fn scripts_are_told_what_they_must_know() {
-    let bench = Bench::scripts(
+fn scripts_receive_the_documented_environment() {
+    let fixture = Fixture::scripts(
         "pwd; env | grep -e UNDERSTUDY -e PORT | sort",
         "echo stops $UNDERSTUDY_STATE $UNDERSTUDY_NEXT $UNDERSTUDY_ACTION",
     );
-    let running = bench.start();
-    running.up();
+    let running = fixture.start();
+    running.start_and_expect_started();
     for line in [
         "UNDERSTUDY_MODULE=db",
         "UNDERSTUDY_NODE=node1",
@@ -191,197 +194,210 @@ fn scripts_are_told_what_they_must_know() {
         "UNDERSTUDY_FORCE=0",
         "PORT=5432",
     ] {
-        assert!(bench.said(line), "{line}");
+        assert!(fixture.has_logged(line), "{line}");
     }
-    assert!(bench.said(&format!(
+    assert!(fixture.has_logged(&format!(
         "UNDERSTUDY_DIRECTORIES={}",
-        bench.path("data").display()
+        fixture.path("data").display()
     )));
-    assert!(bench.said("UNDERSTUDY_VIRTUAL_IPS=10.0.0.100"));
-    assert!(bench.said(bench.path("module").to_str().unwrap()));
+    assert!(fixture.has_logged("UNDERSTUDY_VIRTUAL_IPS=10.0.0.100"));
+    assert!(fixture.has_logged(fixture.path("module").to_str().unwrap()));
     running.app.stop(stop());
-    running.stops();
-    assert!(bench.said("stops PRIM STOP stop"));
+    running.expect_stopped();
+    assert!(fixture.has_logged("stops PRIM STOP stop"));
 }
 
 #[test]
-fn a_start_that_fails_says_how() {
-    let bench = Bench::scripts("echo no such table >&2; exit 7", "true");
-    let running = bench.start();
+fn failed_start_reports_status_and_output() {
+    let fixture = Fixture::scripts("echo no such table >&2; exit 7", "true");
+    let running = fixture.start();
     running.app.start(CallContext::default());
     assert_eq!(
         running.next(),
         AppEvent::Failed("the start script exited with status 7".into())
     );
-    assert!(bench.said("no such table") && running.app.is_running());
+    assert!(fixture.has_logged("no such table") && running.app.is_running());
     running.app.stop(stop());
-    running.stops();
+    running.expect_stopped();
 }
 
 #[test]
-fn a_script_that_is_not_executable_says_so() {
-    let bench = Bench::scripts("true", "true");
+fn non_executable_script_is_reported() {
+    let fixture = Fixture::scripts("true", "true");
     fs::set_permissions(
-        bench.path("module/start"),
+        fixture.path("module/start"),
         fs::Permissions::from_mode(0o644),
     )
     .unwrap();
-    let running = bench.start();
+    let running = fixture.start();
     running.app.start(CallContext::default());
-    let AppEvent::Failed(why) = running.next() else {
-        panic!("it started")
+    let AppEvent::Failed(reason) = running.next() else {
+        panic!("the start should have failed")
     };
-    assert!(why.contains("may not be executed"), "{why}");
+    assert!(
+        reason.contains("permission denied; make it executable"),
+        "{reason}"
+    );
 }
 
 #[test]
-fn a_program_is_watched_and_its_death_told() {
-    let bench = Bench::command("echo here; echo $$ > ../data/pid; exec sleep 1000");
-    let running = bench.start();
-    running.up();
-    let pid = bench.number("data/pid");
-    signal_one(ProcessIdentity::of(pid).unwrap(), Signal::KILL);
+fn unexpected_exit_of_a_program_is_reported() {
+    let fixture = Fixture::command("echo here; echo $$ > ../data/pid; exec sleep 1000");
+    let running = fixture.start();
+    running.start_and_expect_started();
+    let pid = fixture.read_pid("data/pid");
+    signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     assert_eq!(
         running.next(),
         AppEvent::Failed("the application died by signal 9 (SIGKILL)".into())
     );
-    assert!(bench.said("here"));
+    assert!(fixture.has_logged("here"));
     running.app.stop(stop());
-    running.stops();
-    running.up();
+    running.expect_stopped();
+    running.start_and_expect_started();
     running.app.stop(stop());
-    running.stops();
+    running.expect_stopped();
 }
 
 #[test]
-fn a_program_that_ends_at_once_has_not_started() {
-    let bench = Bench::command("exit 4");
-    let running = bench.start();
+fn program_that_exits_immediately_fails() {
+    let fixture = Fixture::command("exit 4");
+    let running = fixture.start();
     running.app.start(CallContext::default());
-    // On a busy machine even this lives for the short moment.
-    let told = Some(running.next())
+    // On a busy machine, even this process may outlive the settle time.
+    let outcome = Some(running.next())
         .filter(|event| *event != AppEvent::Started)
         .unwrap_or_else(|| running.next());
     assert_eq!(
-        told,
+        outcome,
         AppEvent::Failed("the application exited with status 4".into())
     );
 }
 
 #[test]
-fn children_of_a_program_are_asked_to_end_after_it() {
-    let bench = Bench::command(
+fn children_are_terminated_after_the_main_process() {
+    let fixture = Fixture::command(
         "sleep 1000 & echo $! > ../data/child; trap 'exit 0' TERM; while :; do sleep 0.05; done",
     );
-    let running = bench.start();
-    running.up();
-    let child = bench.number("data/child");
+    let running = fixture.start();
+    running.start_and_expect_started();
+    let child = fixture.read_pid("data/child");
     running.app.stop(stop());
-    running.stops();
-    assert!(gone(child));
+    running.expect_stopped();
+    assert!(has_exited(child));
 }
 
 #[test]
-fn force_ends_what_ignores_the_gentle_word() {
-    let bench = Bench::command("trap '' TERM; echo $$ > ../data/pid; while :; do sleep 1000; done");
-    let running = bench.start();
-    running.up();
-    let pid = bench.number("data/pid");
+fn force_stop_kills_process_that_ignores_sigterm() {
+    let fixture =
+        Fixture::command("trap '' TERM; echo $$ > ../data/pid; while :; do sleep 1000; done");
+    let running = fixture.start();
+    running.start_and_expect_started();
+    let pid = fixture.read_pid("data/pid");
     running.app.stop(stop());
-    bench.wait_said("waits for the end of");
-    assert!(!gone(pid) && running.events.is_empty());
+    fixture.wait_for_log("waiting for ");
+    assert!(!has_exited(pid) && running.events.is_empty());
     running.app.force_stop(stop());
-    running.stops();
-    assert!(gone(pid));
+    running.expect_stopped();
+    assert!(has_exited(pid));
 }
 
 #[test]
-fn stopped_means_that_nothing_runs() {
-    // The stop script only asks; the application ends when the test lets it.
-    let bench = Bench::scripts(
+fn stopped_is_reported_only_after_all_processes_exit() {
+    // The stop script only sends a signal. The application exits when the test allows it.
+    let fixture = Fixture::scripts(
         "sh -c 'trap \"while [ ! -e ../data/go ]; do sleep 0.05; done; exit\" TERM; echo $$ > ../data/pid; while :; do sleep 0.05; done' &",
         "kill -TERM $(cat ../data/pid)",
     );
-    let running = bench.start();
-    running.up();
-    let pid = bench.number("data/pid");
+    let running = fixture.start();
+    running.start_and_expect_started();
+    let pid = fixture.read_pid("data/pid");
     running.app.stop(stop());
-    bench.wait_said("waits for the end of sh");
-    assert!(!gone(pid) && running.events.is_empty());
-    fs::write(bench.path("data/go"), "").unwrap();
-    running.stops();
-    assert!(gone(pid));
+    fixture.wait_for_log("waiting for sh");
+    assert!(!has_exited(pid) && running.events.is_empty());
+    fs::write(fixture.path("data/go"), "").unwrap();
+    running.expect_stopped();
+    assert!(has_exited(pid));
 }
 
 #[test]
 fn a_stop_script_that_hangs_is_called_again_with_force() {
-    let bench = Bench::scripts(
+    let fixture = Fixture::scripts(
         "sleep 1000 & echo $! > ../data/pid",
         "echo called with $UNDERSTUDY_FORCE\n[ $UNDERSTUDY_FORCE = 1 ] || sleep 1000\nkill $(cat ../data/pid)",
     );
-    let running = bench.start();
-    running.up();
+    let running = fixture.start();
+    running.start_and_expect_started();
     running.app.stop(stop());
-    bench.wait_said("called with 0");
+    fixture.wait_for_log("called with 0");
     running.app.force_stop(stop());
-    running.stops();
+    running.expect_stopped();
     assert!(
-        bench.said("called with 1") && bench.said("the stop script does not end: it is killed")
+        fixture.has_logged("called with 1")
+            && fixture.has_logged("the stop script has not exited; killing it")
     );
 }
 
 #[test]
-fn a_stop_script_that_fails_is_called_with_force_and_then_all_is_killed() {
-    let bench = Bench::scripts(
+fn failing_stop_script_escalates_to_force_and_kill() {
+    let fixture = Fixture::scripts(
         "sleep 1000 & echo $! > ../data/pid",
         "echo force $UNDERSTUDY_FORCE; exit 1",
     );
-    let running = bench.start();
-    running.up();
-    let pid = bench.number("data/pid");
+    let running = fixture.start();
+    running.start_and_expect_started();
+    let pid = fixture.read_pid("data/pid");
     running.app.stop(stop());
-    running.stops();
-    assert!(gone(pid) && bench.said("force 1") && bench.said("what runs is killed"));
+    running.expect_stopped();
+    assert!(
+        has_exited(pid)
+            && fixture.has_logged("force 1")
+            && fixture.has_logged("killing the remaining processes")
+    );
 }
 
 #[test]
 fn a_start_script_that_hangs_is_killed_with_its_grandchildren() {
-    let bench = Bench::scripts(
+    let fixture = Fixture::scripts(
         "trap '' TERM; (trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > ../data/pid; while :; do sleep 1000; done' & wait) & while :; do sleep 1000; done",
         "echo stop $UNDERSTUDY_FORCE",
     );
-    let running = bench.start();
+    let running = fixture.start();
     running.app.start(CallContext::default());
-    let grandchild = bench.number("data/pid");
+    let grandchild = fixture.read_pid("data/pid");
     running.app.stop(stop());
-    bench.wait_said("the start script still runs: it is asked to end");
-    bench.wait_said("stop 0");
+    fixture.wait_for_log("the start script is still running; sending SIGTERM");
+    fixture.wait_for_log("stop 0");
     running.app.kill(stop());
-    running.stops();
-    assert!(gone(grandchild) && bench.said("stop 1"));
+    running.expect_stopped();
+    assert!(has_exited(grandchild) && fixture.has_logged("stop 1"));
 }
 
-/// Somebody in a session of its own who works in the data, and ends with the test.
+/// A process in its own session whose working directory is the data directory. It is killed on
+/// drop.
 struct Outsider(ProcessIdentity);
 
 impl Outsider {
-    fn new(bench: &Bench, file: &str) -> Outsider {
+    fn new(fixture: &Fixture, file: &str) -> Outsider {
         let script = format!(
             "trap '' TERM; sleep 1000 & echo $$ > {}; wait",
-            bench.path(file).display()
+            fixture.path(file).display()
         );
         let mut command = std::process::Command::new("setsid");
         let mut child = command
             .args(["-f", "sh", "-c", &script])
-            .current_dir(bench.path("data"))
+            .current_dir(fixture.path("data"))
             .spawn()
             .unwrap();
         child.wait().unwrap();
-        Outsider(ProcessIdentity::of(bench.number(file)).unwrap())
+        Outsider(ProcessIdentity::from_pid(fixture.read_pid(file)).unwrap())
     }
 
     fn members(&self) -> Vec<u32> {
-        session(self.0).iter().map(|member| member.pid).collect()
+        session_members(self.0)
+            .iter()
+            .map(|member| member.pid)
+            .collect()
     }
 }
 
@@ -392,107 +408,107 @@ impl Drop for Outsider {
 }
 
 #[test]
-fn who_holds_the_directories_is_named_and_killed_and_the_spared_are_not() {
-    let bench = Bench::command("exec sleep 1000");
-    let running = bench.start();
-    running.up();
+fn directory_holders_are_logged_and_killed_unless_spared() {
+    let fixture = Fixture::command("exec sleep 1000");
+    let running = fixture.start();
+    running.start_and_expect_started();
     let (intruder, engine) = (
-        Outsider::new(&bench, "intruder"),
-        Outsider::new(&bench, "engine"),
+        Outsider::new(&fixture, "intruder"),
+        Outsider::new(&fixture, "engine"),
     );
     assert_eq!(engine.members().len(), 2);
-    *bench.spared.lock() = engine.members();
+    *fixture.spared.lock() = engine.members();
     running.app.kill(stop());
-    running.stops();
-    assert!(!intruder.0.lives() && engine.members().len() == 2);
-    assert!(bench.said(&format!(
-        "kills sh (pid {}: working directory {}",
+    running.expect_stopped();
+    assert!(!intruder.0.is_alive() && engine.members().len() == 2);
+    assert!(fixture.has_logged(&format!(
+        "killing sh (pid {}: working directory {}",
         intruder.0.pid,
-        bench.path("data").display()
+        fixture.path("data").display()
     )));
 }
 
 #[test]
 fn killing_works_without_an_application() {
-    let bench = Bench::new();
-    let running = bench.start();
-    let intruder = Outsider::new(&bench, "intruder");
+    let fixture = Fixture::new();
+    let running = fixture.start();
+    let intruder = Outsider::new(&fixture, "intruder");
     running.app.kill(stop());
-    running.stops();
-    assert!(!intruder.0.lives());
+    running.expect_stopped();
+    assert!(!intruder.0.is_alive());
 }
 
 #[test]
-fn another_daemon_finds_the_application_and_its_output() {
-    let bench = Bench::command(
+fn restarted_daemon_adopts_application_and_output() {
+    let fixture = Fixture::command(
         "echo $$ > ../data/pid; while [ ! -e ../data/go ]; do sleep 0.05; done; echo still here; exec sleep 1000",
     );
-    let first = bench.start();
-    first.up();
-    let pid = bench.number("data/pid");
+    let first = fixture.start();
+    first.start_and_expect_started();
+    let pid = fixture.read_pid("data/pid");
     drop(first.app);
-    let second = bench.start();
+    let second = fixture.start();
     assert!(second.app.adopt() && second.app.is_running());
-    fs::write(bench.path("data/go"), "").unwrap();
-    bench.wait_said("still here");
-    signal_one(ProcessIdentity::of(pid).unwrap(), Signal::KILL);
+    fs::write(fixture.path("data/go"), "").unwrap();
+    fixture.wait_for_log("still here");
+    signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     assert_eq!(
         second.next(),
         AppEvent::Failed("the application ended".into())
     );
     second.app.stop(stop());
-    second.stops();
-    assert!(!bench.start().app.adopt());
+    second.expect_stopped();
+    assert!(!fixture.start().app.adopt());
 }
 
 #[test]
-fn an_application_that_ended_meanwhile_is_a_failure() {
-    let bench = Bench::command("echo $$ > ../data/pid; exec sleep 1000");
-    let first = bench.start();
-    first.up();
-    let pid = bench.number("data/pid");
+fn exit_without_daemon_is_reported_on_adoption() {
+    let fixture = Fixture::command("echo $$ > ../data/pid; exec sleep 1000");
+    let first = fixture.start();
+    first.start_and_expect_started();
+    let pid = fixture.read_pid("data/pid");
     drop(first.app);
-    signal_one(ProcessIdentity::of(pid).unwrap(), Signal::KILL);
-    wait_for("the end", || gone(pid));
-    let second = bench.start();
+    signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
+    wait_for("the application to exit", || has_exited(pid));
+    let second = fixture.start();
     assert!(second.app.adopt());
     assert!(
-        matches!(second.next(), AppEvent::Failed(why) if why.contains("while no daemon watched it"))
+        matches!(second.next(), AppEvent::Failed(reason) if reason.contains("while the daemon was not running"))
     );
 }
 
 #[test]
-fn what_scripts_started_is_found_again() {
-    let bench = Bench::scripts(
+fn application_started_by_scripts_is_adopted() {
+    let fixture = Fixture::scripts(
         "sleep 1000 & echo $! > ../data/pid",
         "kill $(cat ../data/pid)",
     );
-    let first = bench.start();
-    first.up();
+    let first = fixture.start();
+    first.start_and_expect_started();
     drop(first.app);
-    let second = bench.start();
+    let second = fixture.start();
     assert!(second.app.adopt() && second.app.is_running());
-    let pid = bench.number("data/pid");
+    let pid = fixture.read_pid("data/pid");
     second.app.stop(stop());
-    second.stops();
-    assert!(gone(pid));
+    second.expect_stopped();
+    assert!(has_exited(pid));
 }
 
 #[test]
-fn a_unit_without_systemd_is_refused_in_words() {
-    let mut bench = Bench::new();
-    bench.launch = Some(Launch::Unit("db.service".into()));
-    let running = bench.start();
+fn unit_without_systemd_fails_with_a_reason() {
+    let mut fixture = Fixture::new();
+    fixture.launch = Some(Launch::Unit("db.service".into()));
+    let running = fixture.start();
     running.app.start(CallContext::default());
-    assert!(matches!(running.next(), AppEvent::Failed(why) if why.contains("needs systemd")));
+    assert!(matches!(running.next(), AppEvent::Failed(reason) if reason.contains("needs systemd")));
     running.app.stop(stop());
-    running.stops();
+    running.expect_stopped();
 }
 
-/// Programs that behave as systemd's, as far as a unit's state goes.
-fn pretend(bench: &Bench) -> Systemd {
-    let state = bench.path("data/state");
-    let systemctl = bench.script(
+/// Creates fake `systemctl` and `systemd-run` programs that simulate a unit's state.
+fn fake_systemd(fixture: &Fixture) -> Systemd {
+    let state = fixture.path("data/state");
+    let systemctl = fixture.script(
         "systemctl",
         &format!(
             "state={}; [ \"$1\" = is-system-running ] && {{ cat $state.system; exit; }}; echo \"$@\" | tee -a $state.asked; [ -e $state.stuck ] && [ \"$2\" != show ] && exit 0; case \"$2\" in start) echo active > $state;; stop) echo inactive > $state;; kill) echo failed > $state;; \
@@ -500,7 +516,7 @@ fn pretend(bench: &Bench) -> Systemd {
             state.display()
         ),
     );
-    let systemd_run = bench.script(
+    let systemd_run = fixture.script(
         "systemd-run",
         "echo \"scope: $@\"; while [ \"$1\" != -- ]; do shift; done; shift; exec \"$@\"",
     );
@@ -513,91 +529,92 @@ fn pretend(bench: &Bench) -> Systemd {
 
 #[test]
 fn a_unit_is_started_watched_and_stopped() {
-    let mut bench = Bench::new();
-    bench.systemd = Some(pretend(&bench));
-    bench.launch = Some(Launch::Unit("db.service".into()));
-    let running = bench.start();
-    running.up();
-    fs::write(bench.path("data/state"), "failed\n").unwrap();
+    let mut fixture = Fixture::new();
+    fixture.systemd = Some(fake_systemd(&fixture));
+    fixture.launch = Some(Launch::Unit("db.service".into()));
+    let running = fixture.start();
+    running.start_and_expect_started();
+    fs::write(fixture.path("data/state"), "failed\n").unwrap();
     assert_eq!(
         running.next(),
         AppEvent::Failed("unit db.service is failed (x, exit-code)".into())
     );
     running.app.stop(stop());
-    running.stops();
-    running.up();
+    running.expect_stopped();
+    running.start_and_expect_started();
     running.app.kill(stop());
-    running.stops();
-    assert!(bench.said("kill --signal=SIGKILL -- db.service"));
+    running.expect_stopped();
+    assert!(fixture.has_logged("kill --signal=SIGKILL -- db.service"));
     assert_eq!(
-        fs::read_to_string(bench.path("data/state")).unwrap(),
+        fs::read_to_string(fixture.path("data/state")).unwrap(),
         "inactive\n"
     );
 }
 
-/// systemd stops all units in the moment in which it tells the daemon to stop: the application was started again, or was to be.
+/// Regression test: at system shutdown, systemd stops all units together with the daemon, and the
+/// application was restarted as if it had failed.
 #[test]
 fn a_unit_that_stops_with_the_system_has_not_failed() {
-    let mut bench = Bench::new();
-    bench.systemd = Some(pretend(&bench));
-    bench.launch = Some(Launch::Unit("db.service".into()));
-    let running = bench.start();
-    running.up();
-    fs::write(bench.path("data/state.system"), "stopping\n").unwrap();
-    fs::write(bench.path("data/state"), "inactive\n").unwrap();
-    bench.wait_said("unit db.service stops with the system");
+    let mut fixture = Fixture::new();
+    fixture.systemd = Some(fake_systemd(&fixture));
+    fixture.launch = Some(Launch::Unit("db.service".into()));
+    let running = fixture.start();
+    running.start_and_expect_started();
+    fs::write(fixture.path("data/state.system"), "stopping\n").unwrap();
+    fs::write(fixture.path("data/state"), "inactive\n").unwrap();
+    fixture.wait_for_log("unit db.service is stopping because the system is shutting down");
     running.app.stop(stop());
-    running.stops();
+    running.expect_stopped();
 }
 
 #[test]
 fn under_systemd_the_application_has_a_scope_of_its_own() {
-    let mut bench = Bench::command("echo $$ > ../data/pid; exec sleep 1000");
-    bench.systemd = Some(pretend(&bench));
-    let running = bench.start();
-    running.up();
-    bench.wait_said("--unit=understudy-db.scope -- sh -c");
-    let pid = bench.number("data/pid");
-    let record = StartRecord::read(&bench.path("run/db.app.json"))
+    let mut fixture = Fixture::command("echo $$ > ../data/pid; exec sleep 1000");
+    fixture.systemd = Some(fake_systemd(&fixture));
+    let running = fixture.start();
+    running.start_and_expect_started();
+    fixture.wait_for_log("--unit=understudy-db.scope -- sh -c");
+    let pid = fixture.read_pid("data/pid");
+    let record = StartRecord::read(&fixture.path("run/db.app.json"))
         .unwrap()
         .unwrap();
     assert_eq!((record.leader.unwrap().pid, record.started), (pid, true));
     running.app.stop(stop());
-    running.stops();
-    // Who left the session is in the scope.
+    running.expect_stopped();
+    // Processes that left the session are killed through the scope.
     assert!(
-        fs::read_to_string(bench.path("data/state.asked"))
+        fs::read_to_string(fixture.path("data/state.asked"))
             .unwrap()
             .contains("kill --signal=SIGKILL -- understudy-db.scope")
     );
-    assert!(!Path::new(&bench.path("run/db.app.json")).exists());
+    assert!(!Path::new(&fixture.path("run/db.app.json")).exists());
 }
 
 #[test]
-fn a_unit_that_cannot_be_killed_is_not_called_stopped() {
-    let mut bench = Bench::new();
-    bench.systemd = Some(pretend(&bench));
-    bench.launch = Some(Launch::Unit("db.service".into()));
-    let running = bench.start();
-    running.up();
-    fs::write(bench.path("data/state.stuck"), "").unwrap();
+fn unkillable_unit_is_not_reported_as_stopped() {
+    let mut fixture = Fixture::new();
+    fixture.systemd = Some(fake_systemd(&fixture));
+    fixture.launch = Some(Launch::Unit("db.service".into()));
+    let running = fixture.start();
+    running.start_and_expect_started();
+    fs::write(fixture.path("data/state.stuck"), "").unwrap();
     running.app.kill(stop());
     assert_eq!(
         running.next(),
         AppEvent::StillHeld("unit db.service is active (x, exit-code)".into())
     );
     assert!(running.app.is_running());
-    fs::remove_file(bench.path("data/state.stuck")).unwrap();
+    fs::remove_file(fixture.path("data/state.stuck")).unwrap();
     running.app.kill(stop());
-    running.stops();
+    running.expect_stopped();
 }
 
 #[test]
-fn records_come_back_of_this_boot_only() {
+fn start_record_is_valid_only_in_the_same_boot() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.app.json");
     assert_eq!(StartRecord::read(&path).unwrap(), None);
-    let mut record = StartRecord::new("run", ProcessIdentity::of(std::process::id()), true);
+    let mut record = StartRecord::new("run", ProcessIdentity::from_pid(std::process::id()), true);
     record.write(&path).unwrap();
     assert_eq!(StartRecord::read(&path).unwrap(), Some(record.clone()));
     record.boot = "another".into();

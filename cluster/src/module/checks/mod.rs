@@ -1,22 +1,23 @@
-//! What is looked at while a module runs.
+//! The health checks of a module.
 //!
-//! One thread decides when to look and counts ([`scheduler`]); each look has a short-lived thread of its own, at most
-//! [`limits::PROBES`] at once, so that one that hangs delays no other. A check that hangs is a failed check, whether its
-//! own timeout ends it or not.
+//! One thread schedules the probes and counts their results ([`scheduler`]). Each probe runs in its
+//! own short-lived thread, at most [`limits::MAX_CONCURRENT_PROBES`] at a time, so that a hung
+//! probe does not delay the others. A probe that hangs counts as failed, even if its own timeout
+//! does not end it.
 //!
-//! Checks look while the application runs. Those with `on_failure = "wait"` look always: they say when the module may
-//! serve.
+//! Checks run while the application runs. Checks with `on_failure = "wait"` always run, because
+//! they determine when the module may serve.
 //!
-//! What is not replicated and must be the same on both nodes all the same ([`Alike`]): the application's files in `/etc`, numbers of users,
-//! the program's version. A script of the module prints it, a line `NAME = VALUE` each; `status` names what differs, before a failover
-//! meets it.
+//! [`DriftCheck`] covers state that is not replicated but must be equal on both nodes, such as the
+//! application's files in `/etc`, user IDs and the program version. A script of the module prints
+//! it as `NAME = VALUE` lines, and `status` reports differences before they affect a failover.
 
 pub mod probe;
 pub mod scheduler;
 #[cfg(test)]
 mod tests;
 
-use super::process::{Plan, Ran};
+use super::process::{CommandSpec, RunOutput};
 use super::systemd::Systemd;
 use super::{CallContext, Environment, limits};
 use crate::config::{Check, FailurePolicy};
@@ -28,189 +29,206 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{io, thread};
 
-/// Tells whether a module serves on this node, or why it does not.
-pub type Serves = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
+/// A callback that returns `Ok` if the named module is serving on this node, and otherwise the
+/// reason.
+pub type ModuleStatusFn = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
-/// What checks need to know.
+/// The context that checks need to run.
 #[derive(Clone)]
-pub struct Setup {
-    /// For scripts.
+pub struct CheckContext {
+    /// The environment for scripts.
     pub environment: Environment,
-    /// The module's folder.
-    pub folder: PathBuf,
-    /// State and action as scripts are told, at this moment.
+    /// The module's directory.
+    pub directory: PathBuf,
+    /// Returns the current state and action to pass to scripts.
     pub context: Arc<dyn Fn() -> CallContext + Send + Sync>,
-    /// systemd, where it runs.
+    /// The interface to systemd, or `None` if it is not running.
     pub systemd: Option<Systemd>,
-    /// Asked about other modules. Must not block for long.
-    pub module: Serves,
+    /// Queries the status of other modules. It must not block for long.
+    pub module_status: ModuleStatusFn,
 }
 
-impl Setup {
-    /// A script of the module, with its environment.
-    pub(super) fn run(&self, script: &Path, limit: Duration) -> Result<Ran, String> {
-        let command = vec![self.folder.join(script).into_os_string()];
+impl CheckContext {
+    /// Runs one of the module's scripts with the module's environment.
+    pub(super) fn run_script(&self, script: &Path, timeout: Duration) -> Result<RunOutput, String> {
+        let command = vec![self.directory.join(script).into_os_string()];
         let environment = self.environment.values(&(self.context)(), false);
-        Plan {
+        CommandSpec {
             command,
             environment,
-            folder: self.folder.clone(),
+            working_dir: self.directory.clone(),
         }
-        .run(None, limit)
+        .run(None, timeout)
     }
 }
 
-/// What came of checks.
+/// A change in the state of the checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckEvent {
-    /// A check fails now, which passed before or of which nothing was known.
+    /// A check that was passing or had no result is now failing.
     Failed {
-        /// Which.
+        /// The name of the check.
         name: String,
-        /// What it asks for.
+        /// The configured reaction.
         on_failure: FailurePolicy,
-        /// What was found.
-        why: String,
+        /// The output of the failed probe.
+        reason: String,
     },
-    /// A check passes now.
+    /// A check is now passing.
     Passed {
-        /// Which.
+        /// The name of the check.
         name: String,
     },
-    /// No check with `on_failure = "wait"` fails any more.
-    Well,
+    /// No check with `on_failure = "wait"` is failing any more.
+    WaitCleared,
 }
 
-/// Where events go. Called from the checks' own thread; must not block for long.
+/// The receiver of check events. It is called from the scheduler thread and must not block for
+/// long.
 pub type CheckSink = Arc<dyn Fn(CheckEvent) + Send + Sync>;
 
-/// How a check stands.
+/// The current status of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
-    /// Which.
+pub struct CheckStatus {
+    /// The name of the check.
     pub name: String,
-    /// Whether it passes; none: not known, or not looked at.
+    /// Whether it is passing. `None` if it has no result yet or is not being run.
     pub ok: Option<bool>,
-    /// Since when that is so.
+    /// The time at which `ok` last changed.
     pub since: SystemTime,
-    /// What the last look found, in one line.
+    /// The output of the last probe, as one line.
     pub output: String,
 }
 
-enum ChecksOrder {
-    Application(bool),
+enum SchedulerMessage {
+    ApplicationRunning(bool),
     Enabled(bool),
-    Done(u64, probe::ProbeResult),
-    End,
+    ProbeFinished(u64, probe::ProbeResult),
+    Shutdown,
 }
 
-/// The checks of one module. Dropping them ends them.
+/// The running checks of one module. Dropping this stops them.
 pub struct Checks {
-    orders: Sender<ChecksOrder>,
-    status: Arc<Mutex<Vec<Status>>>,
+    sender: Sender<SchedulerMessage>,
+    status: Arc<Mutex<Vec<CheckStatus>>>,
 }
 
 impl Checks {
-    /// Begins. The application does not run yet ([`Checks::application`]).
+    /// Starts the checks. The application is considered down until
+    /// [`Checks::set_application_running`] is called.
     ///
     /// # Errors
-    /// A thread cannot be started.
-    pub fn start(checks: Vec<Check>, setup: Setup, report: CheckSink) -> io::Result<Checks> {
-        let (orders, taken) = unbounded();
+    /// The scheduler thread cannot be started.
+    pub fn start(
+        checks: Vec<Check>,
+        check_context: CheckContext,
+        report: CheckSink,
+    ) -> io::Result<Checks> {
+        let (sender, receiver) = unbounded();
         let since = SystemTime::now();
-        let none = |check: &Check| Status {
+        let initial_status = |check: &Check| CheckStatus {
             name: check.name.clone(),
             ok: None,
             since,
             output: String::new(),
         };
-        let status = Arc::new(Mutex::new(checks.iter().map(none).collect::<Vec<_>>()));
+        let status = Arc::new(Mutex::new(
+            checks.iter().map(initial_status).collect::<Vec<_>>(),
+        ));
         if !checks.is_empty() {
             let scheduler = scheduler::Scheduler::new(
                 checks,
-                setup,
+                check_context,
                 report,
-                orders.clone(),
-                taken,
+                sender.clone(),
+                receiver,
                 status.clone(),
             );
             thread::Builder::new()
                 .name("checks".to_owned())
                 .spawn(move || scheduler.run())?;
         }
-        Ok(Checks { orders, status })
+        Ok(Checks { sender, status })
     }
 
-    /// The application has started, or is no longer up: what was counted is forgotten, and the grace begins.
-    pub fn application(&self, up: bool) {
-        self.order(ChecksOrder::Application(up));
+    /// Records that the application has started or stopped. This resets the counters and starts the
+    /// grace period.
+    pub fn set_application_running(&self, up: bool) {
+        self.send(SchedulerMessage::ApplicationRunning(up));
     }
 
-    /// `understudy checks on|off`. What fails when they are switched off fails no more.
-    pub fn set_enabled(&self, on: bool) {
-        self.order(ChecksOrder::Enabled(on));
+    /// Enables or disables the checks (`understudy checks on|off`). Disabling them clears all
+    /// failures.
+    pub fn set_enabled(&self, enabled: bool) {
+        self.send(SchedulerMessage::Enabled(enabled));
     }
 
-    /// How they stand, in the order of the configuration.
-    pub fn status(&self) -> Vec<Status> {
+    /// Returns the status of each check, in configuration order.
+    pub fn status(&self) -> Vec<CheckStatus> {
         self.status.lock().clone()
     }
 
-    fn order(&self, order: ChecksOrder) {
-        // Without checks nobody listens.
-        let _ = self.orders.send(order);
+    fn send(&self, message: SchedulerMessage) {
+        // Without checks, there is no scheduler to receive the message.
+        let _ = self.sender.send(message);
     }
 }
 
 impl Drop for Checks {
     fn drop(&mut self) {
-        self.order(ChecksOrder::End);
+        self.send(SchedulerMessage::Shutdown);
     }
 }
 
-/// By name.
-pub type CheckLines = BTreeMap<String, String>;
+/// The values printed by the drift check script, by name.
+pub type DriftValues = BTreeMap<String, String>;
 
-/// Looks now and then, until this is dropped.
-pub struct Alike {
-    _ends: Sender<()>,
+/// Runs the drift check script periodically until dropped.
+pub struct DriftCheck {
+    _stop_sender: Sender<()>,
 }
 
-impl Alike {
-    /// `tell` hears what the script says, the first time and whenever it says something else.
+impl DriftCheck {
+    /// Starts the drift check. `on_change` receives the script's values initially and whenever they
+    /// change.
     ///
     /// # Errors
-    /// A thread cannot be started.
+    /// The thread cannot be started.
     pub fn start(
         script: &Path,
-        setup: Setup,
-        tell: impl Fn(CheckLines) + Send + 'static,
-    ) -> io::Result<Alike> {
-        let (ends, ended) = bounded(0);
+        check_context: CheckContext,
+        on_change: impl Fn(DriftValues) + Send + 'static,
+    ) -> io::Result<DriftCheck> {
+        let (stop_sender, stop_receiver) = bounded(0);
         let script = script.to_owned();
         let work = move || {
-            let mut told = CheckLines::new();
+            let mut reported = DriftValues::new();
             loop {
-                let whole = setup
-                    .run(&script, limits::ALIKE)
+                let successful_run = check_context
+                    .run_script(&script, limits::DRIFT_CHECK_TIMEOUT)
                     .ok()
-                    .filter(|ran| ran.ended.as_ref().is_some_and(|end| end.well()));
-                let lines = whole.map_or_else(CheckLines::new, |ran| parse(&ran.output));
-                if lines != told {
-                    told.clone_from(&lines);
-                    tell(lines);
+                    .filter(|result| result.exit.as_ref().is_some_and(|exit| exit.success()));
+                let lines =
+                    successful_run.map_or_else(DriftValues::new, |result| parse(&result.output));
+                if lines != reported {
+                    reported.clone_from(&lines);
+                    on_change(lines);
                 }
-                if ended.recv_timeout(limits::ALIKE_EVERY) == Err(RecvTimeoutError::Disconnected) {
+                if stop_receiver.recv_timeout(limits::DRIFT_CHECK_INTERVAL)
+                    == Err(RecvTimeoutError::Disconnected)
+                {
                     return;
                 }
             }
         };
         thread::Builder::new().name("alike".into()).spawn(work)?;
-        Ok(Alike { _ends: ends })
+        Ok(DriftCheck {
+            _stop_sender: stop_sender,
+        })
     }
 }
 
-fn parse(text: &str) -> CheckLines {
+fn parse(text: &str) -> DriftValues {
     let pairs = text.lines().filter_map(|line| line.split_once(" = "));
     pairs
         .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))

@@ -1,10 +1,11 @@
-//! One look at something. Each ends within its timeout, by itself; a `ping` is asked again and again until then.
+//! The probes of each kind of check. Every probe enforces its own timeout; a `ping` probe repeats
+//! its echo request until then.
 
-use super::Setup;
+use super::CheckContext;
 use crate::config::CheckKind;
 use crate::module::limits;
-use crate::module::process::{Ran, all, shortened};
-use crate::ping::{echo, open};
+use crate::module::process::{RunOutput, all_processes, summarize_output};
+use crate::ping::{open_socket, send_echo};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -12,88 +13,97 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// What was found, in words, either way.
+/// The result of a probe, with a description for both success and failure.
 pub type ProbeResult = Result<String, String>;
 
-/// Looks once.
-pub fn probe(kind: &CheckKind, timeout: Duration, setup: &Setup) -> ProbeResult {
+/// Runs one probe.
+pub fn probe(kind: &CheckKind, timeout: Duration, context: &CheckContext) -> ProbeResult {
     match kind {
         CheckKind::Tcp { addresses } => {
             let found: Result<Vec<String>, String> = addresses
                 .iter()
-                .map(|address| tcp(*address, timeout / addresses.len() as u32))
+                .map(|address| probe_tcp(*address, timeout / addresses.len() as u32))
                 .collect();
-            found.map(|all| all.join("; "))
+            found.map(|results| results.join("; "))
         }
         CheckKind::Ping { address } => ping(*address, timeout)
-            .map(|took| format!("{address} answered in {} ms", took.as_millis())),
-        CheckKind::Interface { interface } => link(Path::new("/sys/class/net"), interface),
-        CheckKind::Process { process, count } => running(process, *count),
+            .map(|elapsed| format!("{address} responded in {} ms", elapsed.as_millis())),
+        CheckKind::Interface { interface } => {
+            probe_interface(Path::new("/sys/class/net"), interface)
+        }
+        CheckKind::Process { process, count } => probe_process(process, *count),
         CheckKind::Http {
             url,
             status,
             contains,
-        } => http(url, *status, contains.as_deref(), timeout),
-        CheckKind::Unit { unit } => active(unit, timeout, setup),
-        CheckKind::Script { script } => script_says(script, timeout, setup),
-        CheckKind::Module { module } => (setup.module)(module).map(|()| format!("{module} serves")),
+        } => probe_http(url, *status, contains.as_deref(), timeout),
+        CheckKind::Unit { unit } => probe_unit(unit, timeout, context),
+        CheckKind::Script { script } => probe_script(script, timeout, context),
+        CheckKind::Module { module } => {
+            (context.module_status)(module).map(|()| format!("{module} is serving"))
+        }
     }
 }
 
-fn tcp(address: SocketAddr, timeout: Duration) -> ProbeResult {
+fn probe_tcp(address: SocketAddr, timeout: Duration) -> ProbeResult {
     match TcpStream::connect_timeout(&address, timeout) {
         Ok(_) => Ok(format!("{address} accepts connections")),
         Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Err(format!(
-            "{address} does not accept a connection within {}",
+            "connection to {address} timed out after {}",
             humantime::format_duration(timeout)
         )),
-        Err(error) => Err(format!("{address} accepts no connection: {error}")),
+        Err(error) => Err(format!("connection to {address} failed: {error}")),
     }
 }
 
-/// Up by the administrator's word, and with a carrier where there is such a thing.
-fn link(classes: &Path, name: &str) -> ProbeResult {
-    let folder = classes.join(name);
+/// Checks that the interface is administratively up and has a carrier.
+fn probe_interface(sysfs_dir: &Path, name: &str) -> ProbeResult {
+    let dir = sysfs_dir.join(name);
     let read = |file: &str| {
-        fs::read_to_string(folder.join(file))
+        fs::read_to_string(dir.join(file))
             .map(|text| text.trim().to_owned())
             .ok()
     };
     let Some(state) = read("operstate") else {
-        return Err(format!("interface {name} is not there"));
+        return Err(format!("interface {name} does not exist"));
     };
-    // Interfaces without such a notion (loopback, tunnels) say `unknown`.
+    // Interfaces without an operational state (loopback, tunnels) report `unknown`.
     match (state.as_str(), read("carrier").as_deref()) {
         ("up" | "unknown", Some("1")) => Ok(format!("{name} is up")),
         ("down", None) | ("unknown", None) => Err(format!(
-            "interface {name} is switched off (ip link set {name} up)"
+            "interface {name} is administratively down (ip link set {name} up)"
         )),
-        (_, Some("0")) => Err(format!(
-            "interface {name} has no carrier: is the cable there?"
-        )),
+        (_, Some("0")) => Err(format!("interface {name} has no carrier: check the cable")),
         (state, _) => Err(format!("interface {name} is {state}")),
     }
 }
 
-fn running(name: &str, count: usize) -> ProbeResult {
-    let named = |pid: u32| {
-        let folder = Path::new("/proc").join(pid.to_string());
-        let program = fs::read_link(folder.join("exe")).unwrap_or_default();
+fn probe_process(name: &str, count: usize) -> ProbeResult {
+    let has_executable_name = |pid: u32| {
+        let dir = Path::new("/proc").join(pid.to_string());
+        let program = fs::read_link(dir.join("exe")).unwrap_or_default();
         let base = program.file_name().unwrap_or_default().as_bytes();
-        // A program that was replaced by a newer one is still that one.
+        // A process still matches after its executable has been replaced by an upgrade.
         base.strip_suffix(b" (deleted)").unwrap_or(base) == name.as_bytes()
     };
-    let found = all()
-        .filter(|stat| !stat.over() && (stat.name == name || named(stat.pid)))
+    let found = all_processes()
+        .filter(|stat| !stat.has_exited() && (stat.name == name || has_executable_name(stat.pid)))
         .count();
     match found {
         _ if found >= count => Ok(format!("{found} {name}")),
-        0 => Err(format!("no process {name} runs")),
-        _ => Err(format!("{found} processes {name} run, {count} are wanted")),
+        0 => Err(format!("no process named {name} is running")),
+        _ => Err(format!(
+            "{found} processes named {name} are running, expected {count}"
+        )),
     }
 }
 
-fn http(url: &str, status: Option<u16>, contains: Option<&str>, timeout: Duration) -> ProbeResult {
+fn probe_http(
+    url: &str,
+    status: Option<u16>,
+    contains: Option<&str>,
+    timeout: Duration,
+) -> ProbeResult {
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(timeout))
         .http_status_as_error(false)
@@ -101,110 +111,118 @@ fn http(url: &str, status: Option<u16>, contains: Option<&str>, timeout: Duratio
             if status.is_some_and(|status| (300..400).contains(&status)) {
                 0
             } else {
-                limits::REDIRECTS
+                limits::MAX_REDIRECTS
             },
         )
         .max_redirects_will_error(false)
-        // What is checked is the service, not the way through somebody else's proxy.
+        // Bypass any proxy, so that only the service itself is checked.
         .proxy(None)
         .user_agent("understudy-check")
         .build();
-    let mut answer = ureq::Agent::new_with_config(config)
+    let mut response = ureq::Agent::new_with_config(config)
         .get(url)
         .call()
-        .map_err(|error| format!("{url} does not answer: {error}"))?;
-    let got = answer.status().as_u16();
+        .map_err(|error| format!("request to {url} failed: {error}"))?;
+    let actual = response.status().as_u16();
     match status {
-        Some(wanted) if got != wanted => {
-            return Err(format!("{url} answers {got}, wanted is {wanted}"));
+        Some(expected) if actual != expected => {
+            return Err(format!("{url} returned {actual}, expected {expected}"));
         }
-        None if !(200..400).contains(&got) => return Err(format!("{url} answers {got}")),
+        None if !(200..400).contains(&actual) => return Err(format!("{url} returned {actual}")),
         _ => {}
     }
-    let Some(wanted) = contains else {
-        return Ok(format!("{url} answers {got}"));
+    let Some(expected) = contains else {
+        return Ok(format!("{url} returned {actual}"));
     };
     let mut page = Vec::new();
-    let mut body = std::io::Read::take(answer.body_mut().as_reader(), limits::PAGE);
-    std::io::Read::read_to_end(&mut body, &mut page)
-        .map_err(|error| format!("{url} answers {got}, then breaks off: {error}"))?;
+    let mut body =
+        std::io::Read::take(response.body_mut().as_reader(), limits::MAX_HTTP_BODY_BYTES);
+    std::io::Read::read_to_end(&mut body, &mut page).map_err(|error| {
+        format!("{url} returned {actual}, but reading the body failed: {error}")
+    })?;
     let found = page
-        .windows(wanted.len().max(1))
-        .any(|part| part == wanted.as_bytes())
-        || wanted.is_empty();
+        .windows(expected.len().max(1))
+        .any(|part| part == expected.as_bytes())
+        || expected.is_empty();
     if found {
-        Ok(format!("{url} answers {got}, with {wanted:?}"))
+        Ok(format!("{url} returned {actual} with {expected:?}"))
     } else {
-        Err(format!("{url} answers {got}, without {wanted:?}"))
+        Err(format!("{url} returned {actual} without {expected:?}"))
     }
 }
 
-fn active(unit: &str, timeout: Duration, setup: &Setup) -> ProbeResult {
-    let Some(systemd) = &setup.systemd else {
+fn probe_unit(unit: &str, timeout: Duration, context: &CheckContext) -> ProbeResult {
+    let Some(systemd) = &context.systemd else {
         return Err(format!(
-            "unit {unit} cannot be asked for: systemd does not run here; use another kind of check"
+            "cannot check unit {unit}: systemd is not running on this machine; use another kind of check"
         ));
     };
-    let state = systemd.ask(unit, timeout)?;
-    let words = format!("{unit} {}", state.words());
-    if state.up() { Ok(words) } else { Err(words) }
+    let state = systemd.unit_state(unit, timeout)?;
+    let description = format!("{unit} {}", state.describe());
+    if state.is_running() {
+        Ok(description)
+    } else {
+        Err(description)
+    }
 }
 
-fn script_says(script: &Path, timeout: Duration, setup: &Setup) -> ProbeResult {
-    let Ran { ended, output } = setup.run(script, timeout)?;
+fn probe_script(script: &Path, timeout: Duration, context: &CheckContext) -> ProbeResult {
+    let RunOutput { exit, output } = context.run_script(script, timeout)?;
     let name = script.display();
-    let said = shortened(&output, limits::SHOWN);
-    let tail = if said.is_empty() {
+    let summary = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
+    let tail = if summary.is_empty() {
         String::new()
     } else {
-        format!(": {said}")
+        format!(": {summary}")
     };
-    match ended {
-        Some(end) if end.well() => Ok(if said.is_empty() {
+    match exit {
+        Some(exit_status) if exit_status.success() => Ok(if summary.is_empty() {
             format!("{name} exited with status 0")
         } else {
-            said
+            summary
         }),
-        Some(end) => Err(format!("{name} {end}{tail}")),
+        Some(exit_status) => Err(format!("{name} {exit_status}{tail}")),
         None => Err(format!(
-            "{name} hung for {} and was killed{tail}",
+            "{name} timed out after {} and was killed{tail}",
             humantime::format_duration(timeout)
         )),
     }
 }
 
-/// Asks `address` until it answers, at most for `timeout`. How long the answer took.
+/// Pings `address` until it responds or `timeout` expires, and returns the elapsed time.
 ///
 /// # Errors
-/// In words: no answer, no way there, no permission.
+/// A description of the failure: no reply, no route, or no permission.
 pub fn ping(address: IpAddr, timeout: Duration) -> Result<Duration, String> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let fail = |error: &io::Error| match error.kind() {
         ErrorKind::PermissionDenied => {
-            format!("{address} cannot be asked: no permission for ICMP (needs CAP_NET_RAW)")
+            format!("cannot ping {address}: no permission for ICMP (requires CAP_NET_RAW)")
         }
-        _ => format!("{address} cannot be reached: {error}"),
+        _ => format!("{address} is unreachable: {error}"),
     };
-    let socket = open(address).map_err(|error| fail(&error))?;
-    let mut last = None;
+    let socket = open_socket(address).map_err(|error| fail(&error))?;
+    let mut last_error = None;
     loop {
-        let left = timeout.saturating_sub(begun.elapsed());
-        if left.is_zero() {
+        let remaining = timeout.saturating_sub(started_at.elapsed());
+        if remaining.is_zero() {
             break;
         }
-        match echo(&socket, address, left.min(limits::ECHO_AGAIN)) {
-            Ok(true) => return Ok(begun.elapsed()),
-            Ok(false) => last = None,
+        match send_echo(&socket, address, remaining.min(limits::ECHO_INTERVAL)) {
+            Ok(true) => return Ok(started_at.elapsed()),
+            Ok(false) => last_error = None,
             Err(error) => {
-                // A way may come back; nothing is gained by asking faster.
-                last = Some(fail(&error));
-                std::thread::sleep(limits::ECHO_AGAIN.min(timeout.saturating_sub(begun.elapsed())));
+                // The route may return, so keep retrying at the normal interval.
+                last_error = Some(fail(&error));
+                std::thread::sleep(
+                    limits::ECHO_INTERVAL.min(timeout.saturating_sub(started_at.elapsed())),
+                );
             }
         }
     }
-    Err(last.unwrap_or_else(|| {
+    Err(last_error.unwrap_or_else(|| {
         format!(
-            "{address} does not answer within {}",
+            "{address} did not respond within {}",
             humantime::format_duration(timeout)
         )
     }))
@@ -219,60 +237,68 @@ mod tests {
     const LONG: Duration = Duration::from_secs(30);
 
     #[test]
-    fn connections() {
+    fn tcp_probe_requires_listener() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        assert!(tcp(address, LONG).is_ok());
+        assert!(probe_tcp(address, LONG).is_ok());
         drop(listener);
         assert!(
-            tcp(address, LONG)
+            probe_tcp(address, LONG)
                 .unwrap_err()
-                .contains("accepts no connection")
+                .contains("failed: Connection refused")
         );
     }
 
     #[test]
-    fn interfaces() {
+    fn interface_probe_reports_link_state() {
         let temp = tempfile::tempdir().unwrap();
         let set = |state: &str, carrier: Option<&str>| {
-            let folder = temp.path().join("eth0");
-            let _ = fs::remove_dir_all(&folder);
-            fs::create_dir(&folder).unwrap();
-            fs::write(folder.join("operstate"), format!("{state}\n")).unwrap();
+            let dir = temp.path().join("eth0");
+            let _ = fs::remove_dir_all(&dir);
+            fs::create_dir(&dir).unwrap();
+            fs::write(dir.join("operstate"), format!("{state}\n")).unwrap();
             if let Some(carrier) = carrier {
-                fs::write(folder.join("carrier"), format!("{carrier}\n")).unwrap();
+                fs::write(dir.join("carrier"), format!("{carrier}\n")).unwrap();
             }
-            link(temp.path(), "eth0")
+            probe_interface(temp.path(), "eth0")
         };
-        assert!(link(temp.path(), "eth0").unwrap_err().contains("not there"));
+        assert!(
+            probe_interface(temp.path(), "eth0")
+                .unwrap_err()
+                .contains("does not exist")
+        );
         assert!(set("up", Some("1")).is_ok() && set("unknown", Some("1")).is_ok());
         assert!(set("down", Some("0")).unwrap_err().contains("no carrier"));
-        assert!(set("down", None).unwrap_err().contains("switched off"));
+        assert!(
+            set("down", None)
+                .unwrap_err()
+                .contains("administratively down")
+        );
         assert!(set("dormant", Some("1")).unwrap_err().contains("dormant"));
-        assert!(link(Path::new("/sys/class/net"), "no-such-interface").is_err());
+        assert!(probe_interface(Path::new("/sys/class/net"), "no-such-interface").is_err());
     }
 
     #[test]
-    fn processes_by_name_and_by_program() {
-        let own = fs::read_to_string("/proc/self/comm").unwrap();
-        // This thread has its own name; the process' is that of its first one.
+    fn process_probe_matches_name_or_executable() {
+        let comm = fs::read_to_string("/proc/self/comm").unwrap();
+        // The test thread has its own name; the process name is that of the main thread.
         let main = fs::read_to_string(format!("/proc/{}/comm", std::process::id())).unwrap();
-        assert!(running(main.trim(), 1).is_ok(), "{own}");
+        assert!(probe_process(main.trim(), 1).is_ok(), "{comm}");
         let program = std::env::current_exe().unwrap();
-        assert!(running(program.file_name().unwrap().to_str().unwrap(), 1).is_ok());
+        assert!(probe_process(program.file_name().unwrap().to_str().unwrap(), 1).is_ok());
         assert!(
-            running(main.trim(), 100_000)
+            probe_process(main.trim(), 100_000)
                 .unwrap_err()
-                .contains("100000 are wanted")
+                .contains("expected 100000")
         );
         assert!(
-            running("no-such-process", 1)
+            probe_process("no-such-process", 1)
                 .unwrap_err()
                 .contains("no process")
         );
     }
 
-    /// Answers one request with `text`.
+    /// Starts a server that responds to one request with `text`, and returns its URL.
     fn serve(text: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/page", listener.local_addr().unwrap());
@@ -289,36 +315,36 @@ mod tests {
     const MOVED: &str = "HTTP/1.1 302 There\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
     #[test]
-    fn pages() {
-        assert!(http(&serve(PAGE), None, None, LONG).is_ok());
-        assert!(http(&serve(PAGE), Some(200), Some("well"), LONG).is_ok());
+    fn http_probe_checks_status_and_body() {
+        assert!(probe_http(&serve(PAGE), None, None, LONG).is_ok());
+        assert!(probe_http(&serve(PAGE), Some(200), Some("well"), LONG).is_ok());
         assert!(
-            http(&serve(PAGE), None, Some("ill"), LONG)
+            probe_http(&serve(PAGE), None, Some("ill"), LONG)
                 .unwrap_err()
                 .contains("without \"ill\"")
         );
         assert!(
-            http(&serve(BROKEN), None, None, LONG)
+            probe_http(&serve(BROKEN), None, None, LONG)
                 .unwrap_err()
-                .contains("answers 503")
+                .contains("returned 503")
         );
-        assert!(http(&serve(BROKEN), Some(503), None, LONG).is_ok());
-        assert!(http(&serve(MOVED), Some(302), None, LONG).is_ok());
+        assert!(probe_http(&serve(BROKEN), Some(503), None, LONG).is_ok());
+        assert!(probe_http(&serve(MOVED), Some(302), None, LONG).is_ok());
     }
 
     #[test]
-    fn a_server_that_says_nothing_is_a_failure() {
+    fn http_probe_fails_on_silent_server() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
         assert!(
-            http(&url, None, None, Duration::from_millis(300))
+            probe_http(&url, None, None, Duration::from_millis(300))
                 .unwrap_err()
-                .contains("does not answer")
+                .contains("/ failed: ")
         );
     }
 
     #[test]
-    fn loopback_answers() {
+    fn ping_reaches_loopback() {
         testbed::require_root();
         ping("127.0.0.1".parse().unwrap(), Duration::from_secs(30)).unwrap();
         if std::net::UdpSocket::bind(("::1", 0)).is_err() {

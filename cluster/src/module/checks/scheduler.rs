@@ -1,11 +1,12 @@
-//! Decides when to look, and counts successes and failures in a row: when a check passes and when it fails.
+//! Schedules the probes and counts consecutive successes and failures to decide when a check passes
+//! or fails.
 
 use super::probe::{ProbeResult, probe};
-use super::{CheckEvent, CheckSink, ChecksOrder, Setup, Status};
+use super::{CheckContext, CheckEvent, CheckSink, CheckStatus, SchedulerMessage};
 use crate::Moment;
-use crate::config::{Check, FailurePolicy, Timing};
+use crate::config::{Check, CheckTiming, FailurePolicy};
 use crate::module::limits;
-use crate::module::process::shortened;
+use crate::module::process::summarize_output;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -14,287 +15,306 @@ use std::time::{Duration, Instant, SystemTime};
 
 struct ScheduledCheck {
     check: Check,
-    tally: Tally,
-    /// When it is looked at next; none: not now.
+    streaks: StreakCounter,
+    /// The time of the next probe, or `None` if the check is not being run.
     due: Option<Moment>,
-    /// The look that is awaited.
-    probe: Option<u64>,
-    /// When that one counts as hung.
-    hung: Moment,
+    /// The ID of the probe whose result is awaited.
+    pending_probe: Option<u64>,
+    /// The time at which that probe counts as hung.
+    hung_at: Moment,
 }
 
 pub(super) struct Scheduler {
     entries: Vec<ScheduledCheck>,
-    setup: Arc<Setup>,
+    context: Arc<CheckContext>,
     report: CheckSink,
-    orders: Sender<ChecksOrder>,
-    taken: Receiver<ChecksOrder>,
-    status: Arc<Mutex<Vec<Status>>>,
-    began: Instant,
+    sender: Sender<SchedulerMessage>,
+    receiver: Receiver<SchedulerMessage>,
+    status: Arc<Mutex<Vec<CheckStatus>>>,
+    started_at: Instant,
     enabled: bool,
-    up: bool,
-    /// Looks that have not come back, awaited or not.
-    out: usize,
-    next: u64,
-    /// A check that waits has failed and was told.
-    waits: bool,
+    application_running: bool,
+    /// The number of probe threads that have not returned, including abandoned ones.
+    running_probes: usize,
+    next_probe_id: u64,
+    /// True if the failure of a check with `on_failure = "wait"` has been reported and not yet
+    /// cleared.
+    wait_reported: bool,
 }
 
 impl Scheduler {
     pub(super) fn new(
         checks: Vec<Check>,
-        setup: Setup,
+        context: CheckContext,
         report: CheckSink,
-        orders: Sender<ChecksOrder>,
-        taken: Receiver<ChecksOrder>,
-        status: Arc<Mutex<Vec<Status>>>,
+        sender: Sender<SchedulerMessage>,
+        receiver: Receiver<SchedulerMessage>,
+        status: Arc<Mutex<Vec<CheckStatus>>>,
     ) -> Scheduler {
         let entry = |check| ScheduledCheck {
             check,
-            tally: Tally::default(),
+            streaks: StreakCounter::default(),
             due: None,
-            probe: None,
-            hung: Moment::ZERO,
+            pending_probe: None,
+            hung_at: Moment::ZERO,
         };
         let entries = checks.into_iter().map(entry).collect();
-        let (setup, began) = (Arc::new(setup), Instant::now());
+        let (context, started_at) = (Arc::new(context), Instant::now());
         let mut scheduler = Scheduler {
             entries,
-            setup,
+            context,
             report,
-            orders,
-            taken,
+            sender,
+            receiver,
             status,
-            began,
+            started_at,
             enabled: true,
-            up: false,
-            out: 0,
-            next: 0,
-            waits: false,
+            application_running: false,
+            running_probes: 0,
+            next_probe_id: 0,
+            wait_reported: false,
         };
-        scheduler.anew(|_| true);
+        scheduler.reset_checks(|_| true);
         scheduler
     }
 
     pub(super) fn run(mut self) {
         loop {
-            let order = match self.wake() {
-                Some(wait) => self.taken.recv_timeout(wait),
+            let message = match self.next_wakeup() {
+                Some(wait) => self.receiver.recv_timeout(wait),
                 None => self
-                    .taken
+                    .receiver
                     .recv()
                     .map_err(|_| RecvTimeoutError::Disconnected),
             };
-            match order {
-                Ok(ChecksOrder::End) | Err(RecvTimeoutError::Disconnected) => return,
-                Ok(ChecksOrder::Application(up)) => {
-                    self.up = up;
-                    self.anew(|check| check.on_failure != FailurePolicy::Wait);
+            match message {
+                Ok(SchedulerMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
+                Ok(SchedulerMessage::ApplicationRunning(application_running)) => {
+                    self.application_running = application_running;
+                    self.reset_checks(|check| check.on_failure != FailurePolicy::Wait);
                 }
-                Ok(ChecksOrder::Enabled(on)) => self.enable(on),
-                Ok(ChecksOrder::Done(number, outcome)) => self.done(number, outcome),
+                Ok(SchedulerMessage::Enabled(enabled)) => self.set_enabled(enabled),
+                Ok(SchedulerMessage::ProbeFinished(probe_id, outcome)) => {
+                    self.handle_probe_result(probe_id, outcome)
+                }
                 Err(RecvTimeoutError::Timeout) => {}
             }
-            self.give_up();
-            self.look();
+            self.fail_hung_probes();
+            self.start_due_probes();
         }
     }
 
     fn now(&self) -> Moment {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
-    /// How long nothing is to be done; none: until somebody says something.
-    fn wake(&self) -> Option<Duration> {
-        let full = self.out >= limits::PROBES;
-        let next = self.entries.iter().filter_map(|entry| match entry.probe {
-            Some(_) => Some(entry.hung),
-            None if full => None,
-            None => entry.due,
-        });
-        next.min().map(|at| at.saturating_sub(self.now()))
+    /// Returns the time until the next deadline, or `None` if only a message can create work.
+    fn next_wakeup(&self) -> Option<Duration> {
+        let full = self.running_probes >= limits::MAX_CONCURRENT_PROBES;
+        let deadlines = self
+            .entries
+            .iter()
+            .filter_map(|entry| match entry.pending_probe {
+                Some(_) => Some(entry.hung_at),
+                None if full => None,
+                None => entry.due,
+            });
+        deadlines.min().map(|at| at.saturating_sub(self.now()))
     }
 
-    fn wanted(&self, check: &Check) -> bool {
-        self.enabled && (self.up || check.on_failure == FailurePolicy::Wait)
+    fn should_run(&self, check: &Check) -> bool {
+        self.enabled && (self.application_running || check.on_failure == FailurePolicy::Wait)
     }
 
-    /// Forgets what was counted of `which`, and looks at what is wanted, the first time at once.
-    fn anew(&mut self, which: impl Fn(&Check) -> bool) {
+    /// Resets the counters of the checks that match `filter`, and schedules an immediate probe for
+    /// those that should run.
+    fn reset_checks(&mut self, filter: impl Fn(&Check) -> bool) {
         let now = self.now();
         for index in 0..self.entries.len() {
-            if !which(&self.entries[index].check) {
+            if !filter(&self.entries[index].check) {
                 continue;
             }
-            let wanted = self.wanted(&self.entries[index].check);
+            let is_active = self.should_run(&self.entries[index].check);
             let entry = &mut self.entries[index];
-            entry.tally = Tally::begin(now + entry.check.timing.grace);
-            entry.due = wanted.then_some(now);
-            // A look that is on its way belongs to the past.
-            entry.probe = None;
-            self.show(index, None);
+            entry.streaks = StreakCounter::new(now + entry.check.timing.grace);
+            entry.due = is_active.then_some(now);
+            // Ignore the result of a probe that is still running.
+            entry.pending_probe = None;
+            self.publish_status(index, None);
         }
     }
 
-    fn enable(&mut self, on: bool) {
-        if on == self.enabled {
+    fn set_enabled(&mut self, enabled: bool) {
+        if enabled == self.enabled {
             return;
         }
-        self.enabled = on;
-        self.anew(|_| true);
-        self.well_again();
+        self.enabled = enabled;
+        self.reset_checks(|_| true);
+        self.report_if_wait_cleared();
     }
 
-    /// Begins what is due, as far as there is room.
-    fn look(&mut self) {
+    /// Starts the probes that are due, up to the concurrency limit.
+    fn start_due_probes(&mut self) {
         let now = self.now();
         for index in 0..self.entries.len() {
             let entry = &self.entries[index];
-            if entry.probe.is_none()
+            if entry.pending_probe.is_none()
                 && entry.due.is_some_and(|due| due <= now)
-                && self.out < limits::PROBES
+                && self.running_probes < limits::MAX_CONCURRENT_PROBES
             {
-                self.begin(index, now);
+                self.start_probe(index, now);
             }
         }
     }
 
-    fn begin(&mut self, index: usize, now: Moment) {
-        let (number, orders, setup) = (self.next, self.orders.clone(), self.setup.clone());
-        self.next += 1;
+    fn start_probe(&mut self, index: usize, now: Moment) {
+        let (probe_id, sender, context) = (
+            self.next_probe_id,
+            self.sender.clone(),
+            self.context.clone(),
+        );
+        self.next_probe_id += 1;
         let entry = &mut self.entries[index];
         let (kind, timing) = (entry.check.kind.clone(), entry.check.timing);
         entry.due = Some(now + timing.interval);
         let work = move || {
-            let outcome = probe(&kind, timing.timeout, &setup);
-            // The checks may be over.
-            let _ = orders.send(ChecksOrder::Done(number, outcome));
+            let outcome = probe(&kind, timing.timeout, &context);
+            // The scheduler may have exited.
+            let _ = sender.send(SchedulerMessage::ProbeFinished(probe_id, outcome));
         };
-        // Without a thread it is looked at with the next interval: that is no word about the application.
+        // A failure to start the thread is not a failure of the application. The probe is retried
+        // at the next interval.
         if thread::Builder::new()
             .name("check".to_owned())
             .spawn(work)
             .is_ok()
         {
-            entry.probe = Some(number);
-            entry.hung = now + timing.timeout + limits::PROBE_MARGIN;
-            self.out += 1;
+            entry.pending_probe = Some(probe_id);
+            entry.hung_at = now + timing.timeout + limits::PROBE_MARGIN;
+            self.running_probes += 1;
         }
     }
 
-    fn done(&mut self, number: u64, outcome: ProbeResult) {
-        self.out = self.out.saturating_sub(1);
+    fn handle_probe_result(&mut self, probe_id: u64, outcome: ProbeResult) {
+        self.running_probes = self.running_probes.saturating_sub(1);
         if let Some(index) = self
             .entries
             .iter()
-            .position(|entry| entry.probe == Some(number))
+            .position(|entry| entry.pending_probe == Some(probe_id))
         {
-            self.count(index, outcome);
+            self.record_result(index, outcome);
         }
     }
 
-    /// Looks that did not come back by themselves.
-    fn give_up(&mut self) {
+    /// Counts probes that have overrun their timeout as failed.
+    fn fail_hung_probes(&mut self) {
         let now = self.now();
         for index in 0..self.entries.len() {
             let entry = &self.entries[index];
-            if entry.probe.is_some() && entry.hung <= now {
+            if entry.pending_probe.is_some() && entry.hung_at <= now {
                 let limit = humantime::format_duration(entry.check.timing.timeout);
-                self.count(
+                self.record_result(
                     index,
-                    Err(format!("the check itself hangs, for longer than {limit}")),
+                    Err(format!(
+                        "the check hung and did not complete within {limit}"
+                    )),
                 );
             }
         }
     }
 
-    fn count(&mut self, index: usize, outcome: ProbeResult) {
+    fn record_result(&mut self, index: usize, outcome: ProbeResult) {
         let now = self.now();
         let entry = &mut self.entries[index];
-        entry.probe = None;
-        let change = entry.tally.note(&entry.check.timing, now, outcome.is_ok());
+        entry.pending_probe = None;
+        let change = entry
+            .streaks
+            .record(&entry.check.timing, now, outcome.is_ok());
         let (name, on_failure) = (entry.check.name.clone(), entry.check.on_failure);
-        let (Ok(words) | Err(words)) = outcome;
-        let why = shortened(&words, limits::SHOWN);
-        self.show(index, Some(&why));
+        let (Ok(output) | Err(output)) = outcome;
+        let reason = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
+        self.publish_status(index, Some(&reason));
         match change {
             Some(CheckChange::Passed) => {
                 (self.report)(CheckEvent::Passed { name });
-                self.well_again();
+                self.report_if_wait_cleared();
             }
             Some(CheckChange::Failed) => {
-                self.waits |= on_failure == FailurePolicy::Wait;
+                self.wait_reported |= on_failure == FailurePolicy::Wait;
                 (self.report)(CheckEvent::Failed {
                     name,
                     on_failure,
-                    why,
+                    reason,
                 });
             }
             None => {}
         }
     }
 
-    fn well_again(&mut self) {
+    fn report_if_wait_cleared(&mut self) {
         let fails = |entry: &ScheduledCheck| {
-            entry.check.on_failure == FailurePolicy::Wait && entry.tally.passes() == Some(false)
+            entry.check.on_failure == FailurePolicy::Wait && entry.streaks.passes() == Some(false)
         };
-        if self.waits && !self.entries.iter().any(fails) {
-            self.waits = false;
-            (self.report)(CheckEvent::Well);
+        if self.wait_reported && !self.entries.iter().any(fails) {
+            self.wait_reported = false;
+            (self.report)(CheckEvent::WaitCleared);
         }
     }
 
-    /// Lets others see how it stands.
-    fn show(&self, index: usize, output: Option<&str>) {
-        let ok = self.entries[index].tally.passes();
+    /// Publishes the status of a check.
+    fn publish_status(&self, index: usize, output: Option<&str>) {
+        let ok = self.entries[index].streaks.passes();
         let mut status = self.status.lock();
-        let shown = &mut status[index];
-        if shown.ok != ok {
-            (shown.ok, shown.since) = (ok, SystemTime::now());
+        let published = &mut status[index];
+        if published.ok != ok {
+            (published.ok, published.since) = (ok, SystemTime::now());
         }
-        output.unwrap_or_default().clone_into(&mut shown.output);
+        output.unwrap_or_default().clone_into(&mut published.output);
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckChange {
-    /// It passes now.
+    /// The check is now passing.
     Passed,
-    /// It fails now.
+    /// The check is now failing.
     Failed,
 }
 
-/// The count of one check.
+/// The counters of consecutive probe results for one check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct StreakCounter {
     passes: Option<bool>,
     successes: u32,
     failures: u32,
     grace_until: Moment,
 }
 
-impl Tally {
-    /// Nothing is known, and failures before `grace_until` do not count.
-    pub fn begin(grace_until: Moment) -> Tally {
-        Tally {
+impl StreakCounter {
+    /// Creates counters without a result. Failures before `grace_until` are not counted.
+    pub fn new(grace_until: Moment) -> StreakCounter {
+        StreakCounter {
             grace_until,
-            ..Tally::default()
+            ..StreakCounter::default()
         }
     }
 
-    /// Whether it passes; none: not known yet.
+    /// Returns whether the check is passing, or `None` if that is not known yet.
     pub fn passes(&self) -> Option<bool> {
         self.passes
     }
 
-    /// Takes in the outcome of a probe that ended at `now`. Each row of outcomes is told once, when it is long enough and
-    /// says something new. A failure within the grace ends a row of successes and begins none of failures.
-    pub fn note(&mut self, timing: &Timing, now: Moment, ok: bool) -> Option<CheckChange> {
+    /// Records the result of a probe that ended at `now`. Returns a change once a streak reaches
+    /// its threshold (`rise` or `fall`) and alters the state.
+    ///
+    /// A failure within the grace period ends a streak of successes, but does not begin a streak of
+    /// failures.
+    pub fn record(&mut self, timing: &CheckTiming, now: Moment, ok: bool) -> Option<CheckChange> {
         if ok {
             self.failures = 0;
             self.successes = self.successes.saturating_add(1);
             return (self.successes >= timing.rise)
-                .then(|| self.become_(true))
+                .then(|| self.set_state(true))
                 .flatten();
         }
         self.successes = 0;
@@ -303,14 +323,14 @@ impl Tally {
         }
         self.failures = self.failures.saturating_add(1);
         (self.failures >= timing.fall)
-            .then(|| self.become_(false))
+            .then(|| self.set_state(false))
             .flatten()
     }
 
-    fn become_(&mut self, passes: bool) -> Option<CheckChange> {
-        let new = self.passes != Some(passes);
+    fn set_state(&mut self, passes: bool) -> Option<CheckChange> {
+        let changed = self.passes != Some(passes);
         self.passes = Some(passes);
-        new.then_some(if passes {
+        changed.then_some(if passes {
             CheckChange::Passed
         } else {
             CheckChange::Failed
@@ -324,9 +344,9 @@ mod tests {
     use proptest::prelude::*;
     use std::time::Duration;
 
-    fn timing(rise: u32, fall: u32) -> Timing {
+    fn timing(rise: u32, fall: u32) -> CheckTiming {
         let second = Duration::from_secs(1);
-        Timing {
+        CheckTiming {
             interval: second,
             timeout: second,
             rise,
@@ -336,8 +356,8 @@ mod tests {
     }
 
     fn changes(rise: u32, fall: u32, outcomes: &str) -> String {
-        let mut tally = Tally::begin(Duration::ZERO);
-        let note = |outcome: char| match tally.note(
+        let mut streaks = StreakCounter::new(Duration::ZERO);
+        let to_symbol = |outcome: char| match streaks.record(
             &timing(rise, fall),
             Duration::from_secs(1),
             outcome == '+',
@@ -346,70 +366,79 @@ mod tests {
             Some(CheckChange::Passed) => 'P',
             Some(CheckChange::Failed) => 'F',
         };
-        outcomes.chars().map(note).collect()
+        outcomes.chars().map(to_symbol).collect()
     }
 
     #[test]
-    fn rows_must_be_long_enough() {
+    fn streaks_must_reach_rise_and_fall() {
         assert_eq!(changes(1, 2, "+-+--++-"), "P...FP..");
         assert_eq!(changes(3, 1, "-++-+++"), "F.....P");
         assert_eq!(changes(1, 3, "--+---"), "..P..F");
     }
 
     #[test]
-    fn failures_in_the_grace_do_not_count() {
-        let mut tally = Tally::begin(Duration::from_secs(10));
+    fn failures_in_grace_period_are_ignored() {
+        let mut streaks = StreakCounter::new(Duration::from_secs(10));
         let fall = timing(2, 2);
         for second in 0..10 {
-            assert_eq!(tally.note(&fall, Duration::from_secs(second), false), None);
+            assert_eq!(
+                streaks.record(&fall, Duration::from_secs(second), false),
+                None
+            );
         }
-        assert_eq!(tally.note(&fall, Duration::from_secs(10), false), None);
+        assert_eq!(streaks.record(&fall, Duration::from_secs(10), false), None);
         assert_eq!(
-            tally.note(&fall, Duration::from_secs(11), false),
+            streaks.record(&fall, Duration::from_secs(11), false),
             Some(CheckChange::Failed)
         );
     }
 
-    /// The same from its definition: looks at the whole history each time.
-    fn defined(history: &[(u64, bool)], rise: usize, fall: usize, grace: u64) -> Option<bool> {
+    /// A reference implementation that evaluates the whole history each time.
+    fn reference_state(
+        history: &[(u64, bool)],
+        rise: usize,
+        fall: usize,
+        grace: u64,
+    ) -> Option<bool> {
         let counts = |&(at, ok): &(u64, bool)| ok || at >= grace;
         (0..history.len()).rev().find_map(|last| {
-            let here = &history[..=last];
-            let well = here.len() >= rise && here[here.len() - rise..].iter().all(|(_, ok)| *ok);
-            let counted: Vec<bool> = here
+            let prefix = &history[..=last];
+            let rises =
+                prefix.len() >= rise && prefix[prefix.len() - rise..].iter().all(|(_, ok)| *ok);
+            let counted: Vec<bool> = prefix
                 .iter()
                 .filter(|outcome| counts(outcome))
                 .map(|(_, ok)| *ok)
                 .collect();
-            let ill = counted.len() >= fall
+            let falls = counted.len() >= fall
                 && counted[counted.len() - fall..].iter().all(|ok| !ok)
                 && counts(&history[last]);
-            if well {
+            if rises {
                 Some(true)
             } else {
-                ill.then_some(false)
+                falls.then_some(false)
             }
         })
     }
 
     proptest! {
         #[test]
-        fn the_count_is_what_the_definition_says(
+        fn counter_matches_reference_implementation(
             outcomes in proptest::collection::vec((0_u64..3, any::<bool>()), 0..60),
             rise in 1_u32..5, fall in 1_u32..5, grace in 0_u64..20,
         ) {
-            let mut tally = Tally::begin(Duration::from_secs(grace));
-            let (mut at, mut history, mut told) = (0, Vec::new(), None);
+            let mut streaks = StreakCounter::new(Duration::from_secs(grace));
+            let (mut at, mut history, mut reported) = (0, Vec::new(), None);
             for (step, ok) in outcomes {
                 at += step;
                 history.push((at, ok));
-                let change = tally.note(&timing(rise, fall), Duration::from_secs(at), ok);
-                let want = defined(&history, rise as usize, fall as usize, grace);
-                prop_assert_eq!(tally.passes(), want);
-                // A change is told exactly when what holds is another thing than what was told last.
-                let new = want.filter(|want| told != Some(*want)).map(|ok| if ok { CheckChange::Passed } else { CheckChange::Failed });
+                let change = streaks.record(&timing(rise, fall), Duration::from_secs(at), ok);
+                let expected = reference_state(&history, rise as usize, fall as usize, grace);
+                prop_assert_eq!(streaks.passes(), expected);
+                // A change is reported exactly when the state differs from the last reported one.
+                let new = expected.filter(|expected| reported != Some(*expected)).map(|ok| if ok { CheckChange::Passed } else { CheckChange::Failed });
                 prop_assert_eq!(change, new);
-                told = want;
+                reported = expected;
             }
         }
     }

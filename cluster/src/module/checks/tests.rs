@@ -1,46 +1,51 @@
-//! Checks with real probes: scripts that do what a file says.
+//! Tests of the checks with real probes: scripts whose result is controlled by a file.
 
 use super::*;
-use crate::config::{CheckKind, Timing};
-use crate::module::process::Stat;
+use crate::config::{CheckKind, CheckTiming};
+use crate::module::process::ProcessStat;
 use crossbeam::channel::Receiver;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 const LONG: Duration = Duration::from_secs(60);
-const OFTEN: Duration = Duration::from_millis(30);
+const INTERVAL: Duration = Duration::from_millis(30);
 
-struct Bench {
+struct Fixture {
     temp: tempfile::TempDir,
     checks: Vec<Check>,
 }
 
-impl Bench {
-    fn new() -> Bench {
-        Bench {
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture {
             temp: tempfile::tempdir().unwrap(),
             checks: Vec::new(),
         }
     }
 
-    /// A script check that passes as long as the file of its name is there.
-    fn file(&mut self, name: &str, on_failure: FailurePolicy) -> &mut Timing {
-        self.set(name, true);
+    /// Adds a script check that passes while a file with its name exists.
+    fn add_file_check(&mut self, name: &str, on_failure: FailurePolicy) -> &mut CheckTiming {
+        self.set_passing(name, true);
         let path = self.temp.path().join(name);
-        self.script(
+        self.add_script_check(
             name,
             &format!("echo looked; test -e {}", path.display()),
             on_failure,
         )
     }
 
-    fn script(&mut self, name: &str, text: &str, on_failure: FailurePolicy) -> &mut Timing {
+    fn add_script_check(
+        &mut self,
+        name: &str,
+        text: &str,
+        on_failure: FailurePolicy,
+    ) -> &mut CheckTiming {
         let script = self.temp.path().join(format!("check-{name}"));
         fs::write(&script, format!("#!/bin/sh\n{text}\n")).unwrap();
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-        let timing = Timing {
-            interval: OFTEN,
+        let timing = CheckTiming {
+            interval: INTERVAL,
             timeout: LONG,
             rise: 1,
             fall: 2,
@@ -55,7 +60,7 @@ impl Bench {
         &mut self.checks.last_mut().unwrap().timing
     }
 
-    fn set(&self, name: &str, passes: bool) {
+    fn set_passing(&self, name: &str, passes: bool) {
         let path = self.temp.path().join(name);
         let _ = if passes {
             fs::write(path, "")
@@ -65,16 +70,16 @@ impl Bench {
     }
 
     fn start(&self) -> (Checks, Receiver<CheckEvent>) {
-        let (told, events) = unbounded();
-        let setup = Setup {
+        let (sender, events) = unbounded();
+        let context = CheckContext {
             environment: Environment {
                 module: "db".into(),
                 ..Environment::default()
             },
-            folder: self.temp.path().into(),
+            directory: self.temp.path().into(),
             context: Arc::new(|| CallContext::new("PRIM", "PRIM", "check")),
             systemd: None,
-            module: Arc::new(|name| {
+            module_status: Arc::new(|name| {
                 if name == "base" {
                     Ok(())
                 } else {
@@ -84,8 +89,8 @@ impl Bench {
         };
         let checks = Checks::start(
             self.checks.clone(),
-            setup,
-            Arc::new(move |event| told.send(event).unwrap_or(())),
+            context,
+            Arc::new(move |event| sender.send(event).unwrap_or(())),
         )
         .unwrap();
         (checks, events)
@@ -96,90 +101,93 @@ fn passed(name: &str) -> CheckEvent {
     CheckEvent::Passed { name: name.into() }
 }
 
-fn next(events: &Receiver<CheckEvent>) -> CheckEvent {
+fn next_event(events: &Receiver<CheckEvent>) -> CheckEvent {
     events.recv_timeout(LONG).expect("an event")
 }
 
-fn fails(events: &Receiver<CheckEvent>, wanted: &str) -> (FailurePolicy, String) {
-    match next(events) {
+fn expect_failure(events: &Receiver<CheckEvent>, expected_name: &str) -> (FailurePolicy, String) {
+    match next_event(events) {
         CheckEvent::Failed {
             name,
             on_failure,
-            why,
-        } if name == wanted => (on_failure, why),
+            reason,
+        } if name == expected_name => (on_failure, reason),
         other => panic!("{other:?}"),
     }
 }
 
-fn wait_for(what: &str, holds: impl Fn() -> bool) {
-    let end = Instant::now() + LONG;
-    while !holds() {
-        assert!(Instant::now() < end, "{what} did not happen");
+fn wait_for(description: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + LONG;
+    while !condition() {
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for {description}"
+        );
         thread::sleep(Duration::from_millis(5));
     }
 }
 
 #[test]
-fn a_check_passes_fails_and_passes_again() {
-    let mut bench = Bench::new();
-    bench.file("sql", FailurePolicy::Restart);
-    let (checks, events) = bench.start();
-    checks.application(true);
-    assert_eq!(next(&events), passed("sql"));
+fn check_passes_fails_and_recovers() {
+    let mut fixture = Fixture::new();
+    fixture.add_file_check("sql", FailurePolicy::Restart);
+    let (checks, events) = fixture.start();
+    checks.set_application_running(true);
+    assert_eq!(next_event(&events), passed("sql"));
     wait_for("status", || {
         checks.status()[0].ok == Some(true) && checks.status()[0].output == "looked"
     });
-    bench.set("sql", false);
-    let (on_failure, why) = fails(&events, "sql");
+    fixture.set_passing("sql", false);
+    let (on_failure, reason) = expect_failure(&events, "sql");
     assert_eq!(on_failure, FailurePolicy::Restart);
-    assert!(why.contains("exited with status 1: looked"), "{why}");
+    assert!(reason.contains("exited with status 1: looked"), "{reason}");
     assert_eq!(checks.status()[0].ok, Some(false));
-    bench.set("sql", true);
-    assert_eq!(next(&events), passed("sql"));
+    fixture.set_passing("sql", true);
+    assert_eq!(next_event(&events), passed("sql"));
 }
 
 #[test]
-fn checks_look_only_while_the_application_runs_and_waiting_ones_always() {
-    let mut bench = Bench::new();
-    bench.file("sql", FailurePolicy::Restart);
-    bench.file("router", FailurePolicy::Wait);
-    bench.set("sql", false);
-    bench.set("router", false);
-    let (checks, events) = bench.start();
-    assert_eq!(fails(&events, "router").0, FailurePolicy::Wait);
+fn only_wait_checks_run_without_the_application() {
+    let mut fixture = Fixture::new();
+    fixture.add_file_check("sql", FailurePolicy::Restart);
+    fixture.add_file_check("router", FailurePolicy::Wait);
+    fixture.set_passing("sql", false);
+    fixture.set_passing("router", false);
+    let (checks, events) = fixture.start();
+    assert_eq!(expect_failure(&events, "router").0, FailurePolicy::Wait);
     assert_eq!(checks.status()[0].ok, None);
-    bench.set("router", true);
-    assert_eq!(next(&events), passed("router"));
-    assert_eq!(next(&events), CheckEvent::Well);
-    checks.application(true);
-    fails(&events, "sql");
-    checks.application(false);
-    wait_for("forgotten", || checks.status()[0].ok.is_none());
+    fixture.set_passing("router", true);
+    assert_eq!(next_event(&events), passed("router"));
+    assert_eq!(next_event(&events), CheckEvent::WaitCleared);
+    checks.set_application_running(true);
+    expect_failure(&events, "sql");
+    checks.set_application_running(false);
+    wait_for("the status reset", || checks.status()[0].ok.is_none());
 }
 
 #[test]
-fn a_new_start_is_counted_anew() {
-    let mut bench = Bench::new();
-    bench.file("sql", FailurePolicy::Failover);
-    bench.set("sql", false);
-    let (checks, events) = bench.start();
+fn application_start_resets_counters() {
+    let mut fixture = Fixture::new();
+    fixture.add_file_check("sql", FailurePolicy::Failover);
+    fixture.set_passing("sql", false);
+    let (checks, events) = fixture.start();
     for _ in 0..3 {
-        checks.application(true);
-        assert_eq!(fails(&events, "sql").0, FailurePolicy::Failover);
+        checks.set_application_running(true);
+        assert_eq!(expect_failure(&events, "sql").0, FailurePolicy::Failover);
     }
 }
 
 #[test]
-fn in_the_grace_failures_do_not_count() {
-    let mut bench = Bench::new();
-    bench.file("slow", FailurePolicy::Restart).grace = LONG * 60;
-    bench.file("quick", FailurePolicy::Log);
-    bench.set("slow", false);
-    bench.set("quick", false);
-    let (checks, events) = bench.start();
-    checks.application(true);
-    fails(&events, "quick");
-    wait_for("looks", || {
+fn failures_in_grace_period_are_not_reported() {
+    let mut fixture = Fixture::new();
+    fixture.add_file_check("slow", FailurePolicy::Restart).grace = LONG * 60;
+    fixture.add_file_check("quick", FailurePolicy::Log);
+    fixture.set_passing("slow", false);
+    fixture.set_passing("quick", false);
+    let (checks, events) = fixture.start();
+    checks.set_application_running(true);
+    expect_failure(&events, "quick");
+    wait_for("a probe result", || {
         checks.status()[0].output.contains("exited with status 1")
     });
     assert_eq!(checks.status()[0].ok, None);
@@ -187,47 +195,50 @@ fn in_the_grace_failures_do_not_count() {
 }
 
 #[test]
-fn a_check_that_hangs_fails_and_delays_no_other() {
-    let mut bench = Bench::new();
-    let pid = bench.temp.path().join("pid");
+fn hung_check_fails_without_delaying_others() {
+    let mut fixture = Fixture::new();
+    let pid = fixture.temp.path().join("pid");
     let hang = format!(
         "(sh -c 'echo $$ > {}; sleep 1000') & sleep 1000",
         pid.display()
     );
-    let timing = bench.script("hang", &hang, FailurePolicy::Restart);
+    let timing = fixture.add_script_check("hang", &hang, FailurePolicy::Restart);
     (timing.timeout, timing.fall) = (Duration::from_secs(4), 1);
-    bench.file("sql", FailurePolicy::Restart);
-    let (checks, events) = bench.start();
-    checks.application(true);
-    assert_eq!(next(&events), passed("sql"));
-    let (_, why) = fails(&events, "hang");
-    assert!(why.contains("hung for 4s and was killed"), "{why}");
+    fixture.add_file_check("sql", FailurePolicy::Restart);
+    let (checks, events) = fixture.start();
+    checks.set_application_running(true);
+    assert_eq!(next_event(&events), passed("sql"));
+    let (_, reason) = expect_failure(&events, "hang");
+    assert!(
+        reason.contains("timed out after 4s and was killed"),
+        "{reason}"
+    );
     let grandchild = fs::read_to_string(pid).unwrap().trim().parse().unwrap();
     drop(checks);
-    wait_for("the grandchild's end", || {
-        Stat::read(grandchild).is_none_or(|stat| stat.over())
+    wait_for("the grandchild to exit", || {
+        ProcessStat::read(grandchild).is_none_or(|stat| stat.has_exited())
     });
 }
 
 #[test]
-fn switched_off_nothing_fails() {
-    let mut bench = Bench::new();
-    bench.file("router", FailurePolicy::Wait);
-    bench.set("router", false);
-    let (checks, events) = bench.start();
-    fails(&events, "router");
+fn disabling_checks_clears_failures() {
+    let mut fixture = Fixture::new();
+    fixture.add_file_check("router", FailurePolicy::Wait);
+    fixture.set_passing("router", false);
+    let (checks, events) = fixture.start();
+    expect_failure(&events, "router");
     checks.set_enabled(false);
-    assert_eq!(next(&events), CheckEvent::Well);
+    assert_eq!(next_event(&events), CheckEvent::WaitCleared);
     assert_eq!(checks.status()[0].ok, None);
     checks.set_enabled(true);
-    fails(&events, "router");
+    expect_failure(&events, "router");
 }
 
 #[test]
-fn other_modules_and_units() {
-    let mut bench = Bench::new();
-    let timing = Timing {
-        interval: OFTEN,
+fn module_and_unit_checks_report_status() {
+    let mut fixture = Fixture::new();
+    let timing = CheckTiming {
+        interval: INTERVAL,
         timeout: LONG,
         rise: 1,
         fall: 1,
@@ -239,40 +250,40 @@ fn other_modules_and_units() {
         timing,
         on_failure: FailurePolicy::Wait,
     };
-    bench.checks.push(check(
+    fixture.checks.push(check(
         "base",
         CheckKind::Module {
             module: "base".into(),
         },
     ));
-    let (_checks, events) = bench.start();
-    assert_eq!(next(&events), passed("base"));
-    bench.checks = vec![check(
+    let (_checks, events) = fixture.start();
+    assert_eq!(next_event(&events), passed("base"));
+    fixture.checks = vec![check(
         "other",
         CheckKind::Module {
             module: "other".into(),
         },
     )];
-    let (_others, events) = bench.start();
-    assert_eq!(fails(&events, "other").1, "other does not serve");
-    bench.checks = vec![check(
+    let (_others, events) = fixture.start();
+    assert_eq!(expect_failure(&events, "other").1, "other does not serve");
+    fixture.checks = vec![check(
         "unit",
         CheckKind::Unit {
             unit: "db.service".into(),
         },
     )];
-    let (_units, events) = bench.start();
+    let (_units, events) = fixture.start();
     assert!(
-        fails(&events, "unit")
+        expect_failure(&events, "unit")
             .1
-            .contains("systemd does not run here")
+            .contains("systemd is not running on this machine")
     );
 }
 
 #[test]
-fn without_checks_nothing_is_said() {
-    let (checks, events) = Bench::new().start();
-    checks.application(true);
+fn no_checks_produce_no_events() {
+    let (checks, events) = Fixture::new().start();
+    checks.set_application_running(true);
     checks.set_enabled(false);
     assert!(checks.status().is_empty() && events.is_empty());
 }

@@ -1,10 +1,13 @@
-//! A module's log: what happened, why, and what followed, one JSON object a line, within a budget.
+//! The event log of a module: what happened, the cause and the consequence, as one JSON object per
+//! line, with a size limit.
 //!
-//! What must hold: a line that was written stays whole; a torn last line (the machine lost power) is skipped and harms no
-//! other; numbers grow over restarts and rotations, so that who follows misses nothing that is still kept, and learns what
-//! is not.
+//! Invariants:
+//! - A line that has been written stays intact. A torn last line after a power cut is skipped and
+//!   does not affect other lines.
+//! - Sequence numbers keep increasing across restarts and rotations, so a reader that follows the
+//!   log misses no retained event and can detect the events that were discarded.
 //!
-//! The files of a log: `NAME`, and what was put aside as `NAME.1` (the youngest), `NAME.2`, …
+//! The current file is `NAME`; rotated files are `NAME.1` (the newest), `NAME.2`, and so on.
 
 #[cfg(test)]
 mod tests;
@@ -20,48 +23,48 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// What an event is.
+/// The kind of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum EventKind {
     /// The state changed.
     State,
-    /// An operator ordered something.
+    /// An operator issued a command.
     Command,
-    /// The application started, failed, stopped, was killed.
+    /// The application started, failed, stopped or was killed.
     Application,
-    /// A check fails or passes.
+    /// A check began to fail or to pass.
     Check,
-    /// A line that the application or a script said.
+    /// A line of output from the application or a script.
     Output,
-    /// What else an operator should read.
+    /// Any other message for the operator.
     Notice,
-    /// Of a later version.
+    /// A kind introduced by a later version.
     #[serde(other)]
     Other,
 }
 
-/// One event, before it is written.
+/// An event that has not been written yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEvent {
-    /// What it is.
-    pub kind: Kind,
-    /// The state that is shown after it; empty where that says nothing.
+    /// The kind of the event.
+    pub kind: EventKind,
+    /// The module state after the event, or empty if it is not relevant.
     pub state: String,
-    /// The cause, in the operator's words; of output: the line.
+    /// The cause as text for the operator. For output events, the line of output.
     pub reason: String,
-    /// The cause, stable.
+    /// The cause as a stable code.
     pub reason_code: String,
-    /// What follows, in the operator's words; may be empty.
+    /// The consequence as text for the operator. May be empty.
     pub consequence: String,
 }
 
 impl LogEvent {
-    /// A line of output, or one about it.
-    pub fn output(line: &super::output::OutputLine) -> LogEvent {
+    /// Creates an event from a line of application output or a message about the application.
+    pub fn from_output(line: &super::output::OutputLine) -> LogEvent {
         let (kind, code) = match line.source {
-            super::output::OutputSource::Application => (Kind::Output, "output"),
-            super::output::OutputSource::Understudy => (Kind::Application, "application"),
+            super::output::OutputSource::Application => (EventKind::Output, "output"),
+            super::output::OutputSource::Understudy => (EventKind::Application, "application"),
         };
         let (state, consequence) = (String::new(), String::new());
         LogEvent {
@@ -74,19 +77,19 @@ impl LogEvent {
     }
 }
 
-/// One event as it is in the log.
+/// An event as stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Entry {
-    /// Of this line.
+    /// The format version of this line.
     pub schema: u32,
-    /// Its number: grows by one with each event.
+    /// The sequence number, which increases by one with each event.
     pub seq: u64,
-    /// When, RFC 3339 in UTC with fractions.
+    /// The time of the event (RFC 3339, UTC, with fractional seconds).
     pub time: String,
     pub node: String,
     pub module: String,
     /// See [`LogEvent::kind`].
-    pub kind: Kind,
+    pub kind: EventKind,
     /// See [`LogEvent::state`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub state: String,
@@ -99,24 +102,25 @@ pub struct Entry {
     pub consequence: String,
 }
 
-/// The log of one module on one node. It has one writer; [`read`] needs none.
+/// The event log of one module on one node. It has a single writer; [`read`] works without one.
 pub struct EventLog {
     node: String,
     module: String,
     state: Mutex<LogState>,
-    news: Condvar,
+    appended: Condvar,
 }
 
 struct LogState {
-    files: LogWriter,
-    /// Number of the last event.
-    last: u64,
-    /// The last events, oldest first.
+    writer: LogWriter,
+    /// The sequence number of the last event.
+    last_seq: u64,
+    /// The most recent events, oldest first.
     recent: VecDeque<Entry>,
 }
 
 impl EventLog {
-    /// Opens the log, which is made if need be. At `max_bytes` the file is put aside, and `keep` of those are kept.
+    /// Opens the log, creating it if necessary. The file is rotated at `max_bytes`, and
+    /// `max_rotated` rotated files are retained.
     ///
     /// # Errors
     /// The file cannot be opened.
@@ -125,76 +129,82 @@ impl EventLog {
         node: &str,
         module: &str,
         max_bytes: u64,
-        keep: u32,
+        max_rotated: u32,
     ) -> io::Result<EventLog> {
-        let files = LogWriter::open(path, max_bytes.max(limits::LOG_MIN), keep.min(limits::LOGS))?;
-        let recent: VecDeque<Entry> = last_entries(path, limits::RECENT)?.into();
-        let last = recent.back().map_or(0, |entry| entry.seq);
+        let writer = LogWriter::open(
+            path,
+            max_bytes.max(limits::MIN_LOG_BYTES),
+            max_rotated.min(limits::MAX_ROTATED_LOGS),
+        )?;
+        let recent: VecDeque<Entry> = last_entries(path, limits::RECENT_EVENTS)?.into();
+        let last_seq = recent.back().map_or(0, |entry| entry.seq);
         let state = Mutex::new(LogState {
-            files,
-            last,
+            writer,
+            last_seq,
             recent,
         });
         Ok(EventLog {
             node: node.to_owned(),
             module: module.to_owned(),
             state,
-            news: Condvar::new(),
+            appended: Condvar::new(),
         })
     }
 
-    /// Writes one event and gives back its number. Those who follow have it even when the disk does not.
+    /// Appends an event and returns its sequence number. Readers that follow the log receive it
+    /// even if writing to disk fails.
     ///
     /// # Errors
-    /// It could not be written to the file.
+    /// The event could not be written to the file.
     pub fn append(&self, event: LogEvent) -> io::Result<u64> {
         let mut state = self.state.lock();
-        // The number was read from the file, which may be damaged.
-        state.last = state.last.saturating_add(1);
+        // The initial number came from the file, which may be corrupt, so avoid an overflow.
+        state.last_seq = state.last_seq.saturating_add(1);
         let entry = Entry {
             schema: 1,
-            seq: state.last,
+            seq: state.last_seq,
             time: humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
             node: self.node.clone(),
             module: self.module.clone(),
             kind: event.kind,
             state: event.state,
-            reason: cut(event.reason),
+            reason: truncate_text(event.reason),
             reason_code: event.reason_code,
-            consequence: cut(event.consequence),
+            consequence: truncate_text(event.consequence),
         };
         let line = serde_json::to_vec(&entry).map_err(io::Error::other);
-        if state.recent.len() == limits::RECENT {
+        if state.recent.len() == limits::RECENT_EVENTS {
             state.recent.pop_front();
         }
         let seq = entry.seq;
         state.recent.push_back(entry);
-        let written = line.and_then(|line| state.files.append(line));
+        let written = line.and_then(|line| state.writer.append(line));
         drop(state);
-        self.news.notify_all();
+        self.appended.notify_all();
         written.map(|()| seq)
     }
 
-    /// The last `count` events, oldest first; from memory where they are there.
+    /// Returns the last `count` events, oldest first. They are served from memory if possible.
     ///
     /// # Errors
     /// A file cannot be read.
     pub fn tail(&self, count: usize) -> io::Result<Vec<Entry>> {
         let state = self.state.lock();
-        if count <= state.recent.len() || state.recent.len() < limits::RECENT {
+        if count <= state.recent.len() || state.recent.len() < limits::RECENT_EVENTS {
             let skip = state.recent.len().saturating_sub(count);
             return Ok(state.recent.iter().skip(skip).cloned().collect());
         }
-        last_entries(state.files.path(), count)
+        last_entries(state.writer.path(), count)
     }
 
-    /// Up to `most` events after number `after`, oldest first. Waits for the first one, at most for `patience`. A gap
-    /// between `after` and the first number is what is not kept any more.
-    pub fn follow(&self, after: u64, most: usize, patience: Duration) -> Vec<Entry> {
-        let until = Instant::now() + patience;
+    /// Returns up to `max_entries` events after sequence number `after`, oldest first, waiting up
+    /// to `timeout` for the first one. A gap between `after` and the first number means that those
+    /// events are no longer retained.
+    pub fn follow(&self, after: u64, max_entries: usize, timeout: Duration) -> Vec<Entry> {
+        let deadline = Instant::now() + timeout;
         let mut state = self.state.lock();
-        while state.last <= after {
-            if self.news.wait_until(&mut state, until).timed_out() {
+        while state.last_seq <= after {
+            if self.appended.wait_until(&mut state, deadline).timed_out() {
                 return Vec::new();
             }
         }
@@ -204,27 +214,28 @@ impl EventLog {
                 .recent
                 .iter()
                 .filter(|entry| entry.seq > after)
-                .take(most)
+                .take(max_entries)
                 .cloned()
                 .collect();
         }
-        // Who is that far behind reads what the disk has. The lock stays taken: files that are put aside meanwhile would be
-        // missed.
-        let found = entries_after(state.files.path(), after, most).unwrap_or_default();
+        // The reader is too far behind for the in-memory buffer, so read from disk. The lock
+        // remains held, because a concurrent rotation could cause a file to be missed.
+        let found = entries_after(state.writer.path(), after, max_entries).unwrap_or_default();
         if found.is_empty() {
-            state.recent.iter().take(most).cloned().collect()
+            state.recent.iter().take(max_entries).cloned().collect()
         } else {
             found
         }
     }
 
-    /// Number of the last event: where who follows begins.
+    /// Returns the sequence number of the last event, which is the starting point for following the
+    /// log.
     pub fn position(&self) -> u64 {
-        self.state.lock().last
+        self.state.lock().last_seq
     }
 }
 
-/// The last `count` events of a log, whether anybody writes it or not.
+/// Reads the last `count` events of a log, whether or not it has a writer.
 ///
 /// # Errors
 /// A file cannot be read.
@@ -232,11 +243,11 @@ pub fn read(path: &Path, count: usize) -> io::Result<Vec<Entry>> {
     last_entries(path, count)
 }
 
-fn cut(mut text: String) -> String {
-    // Two such texts, with every byte escaped, are still within the bound of a line.
-    let most = limits::EVENT / 4;
-    if text.len() > most {
-        let end = (0..=most)
+fn truncate_text(mut text: String) -> String {
+    // Two texts of this length still fit within the line limit, even if every byte is escaped.
+    let max_bytes = limits::MAX_EVENT_BYTES / 4;
+    if text.len() > max_bytes {
+        let end = (0..=max_bytes)
             .rev()
             .find(|&at| text.is_char_boundary(at))
             .unwrap_or(0);
@@ -246,19 +257,20 @@ fn cut(mut text: String) -> String {
     text
 }
 
-/// The one who writes.
+/// Appends lines to the log file and rotates it.
 struct LogWriter {
     path: PathBuf,
-    most: u64,
-    keep: u32,
+    max_bytes: u64,
+    max_rotated: u32,
     file: File,
     size: u64,
-    /// The last line has no end: somebody's, or one of ours that did not fit on the disk.
+    /// True if the last line has no newline, because an earlier writer left it so or a write of
+    /// ours failed.
     torn: bool,
 }
 
 impl LogWriter {
-    fn open(path: &Path, most: u64, keep: u32) -> io::Result<LogWriter> {
+    fn open(path: &Path, max_bytes: u64, max_rotated: u32) -> io::Result<LogWriter> {
         let mut file = OpenOptions::new()
             .read(true)
             .append(true)
@@ -273,8 +285,8 @@ impl LogWriter {
         }
         Ok(LogWriter {
             path: path.to_owned(),
-            most,
-            keep,
+            max_bytes,
+            max_rotated,
             file,
             size,
             torn: last != *b"\n",
@@ -290,8 +302,8 @@ impl LogWriter {
         if self.torn {
             line.insert(0, b'\n');
         }
-        if self.size > 0 && self.size + line.len() as u64 > self.most {
-            self.put_aside()?;
+        if self.size > 0 && self.size + line.len() as u64 > self.max_bytes {
+            self.rotate()?;
         }
         let written = self.file.write_all(&line);
         self.torn = written.is_err();
@@ -303,46 +315,51 @@ impl LogWriter {
         written
     }
 
-    /// Oldest first, so that at each moment every name holds something whole.
-    fn put_aside(&mut self) -> io::Result<()> {
-        for number in (1..self.keep).rev() {
-            rename(&aside(&self.path, number), &aside(&self.path, number + 1))?;
+    /// Rotates the files. The oldest is renamed first, so that every name refers to a complete file
+    /// at all times.
+    fn rotate(&mut self) -> io::Result<()> {
+        for number in (1..self.max_rotated).rev() {
+            rename_if_exists(
+                &rotated_path(&self.path, number),
+                &rotated_path(&self.path, number + 1),
+            )?;
         }
-        if self.keep == 0 {
+        if self.max_rotated == 0 {
             fs::remove_file(&self.path)?;
         } else {
-            rename(&self.path, &aside(&self.path, 1))?;
+            rename_if_exists(&self.path, &rotated_path(&self.path, 1))?;
         }
-        *self = LogWriter::open(&self.path, self.most, self.keep)?;
+        *self = LogWriter::open(&self.path, self.max_bytes, self.max_rotated)?;
         Ok(())
     }
 }
 
-fn aside(path: &Path, number: u32) -> PathBuf {
+fn rotated_path(path: &Path, number: u32) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()
 }
 
-fn rename(from: &Path, to: &Path) -> io::Result<()> {
+fn rename_if_exists(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         outcome => outcome,
     }
 }
 
-/// The files that are there, youngest first.
-fn youngest_first(path: &Path) -> impl Iterator<Item = PathBuf> {
-    let older = (1..=limits::LOGS)
-        .map(|number| aside(path, number))
+/// Returns the paths of the existing log files, newest first.
+fn files_newest_first(path: &Path) -> impl Iterator<Item = PathBuf> {
+    let older = (1..=limits::MAX_ROTATED_LOGS)
+        .map(|number| rotated_path(path, number))
         .take_while(|path| path.exists());
     std::iter::once(path.to_owned()).chain(older.collect::<Vec<_>>())
 }
 
-/// Gives every event of one file to `each`, oldest first, within bounds whatever the file holds.
-fn scan(path: &Path, mut each: impl FnMut(Entry)) -> io::Result<()> {
+/// Calls `visit` for every event in one file, oldest first. Memory use is bounded whatever the file
+/// contains.
+fn scan(path: &Path, mut visit: impl FnMut(Entry)) -> io::Result<()> {
     let file = match File::open(path) {
-        // Put aside, or removed, since it was named.
+        // The file was rotated or removed since it was listed.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file?,
     };
@@ -350,43 +367,47 @@ fn scan(path: &Path, mut each: impl FnMut(Entry)) -> io::Result<()> {
     let mut line = Vec::new();
     loop {
         line.clear();
-        let most = limits::EVENT as u64 * 4;
-        if (&mut reader).take(most).read_until(b'\n', &mut line)? == 0 {
+        let max_line_bytes = limits::MAX_EVENT_BYTES as u64 * 4;
+        if (&mut reader)
+            .take(max_line_bytes)
+            .read_until(b'\n', &mut line)?
+            == 0
+        {
             return Ok(());
         }
-        // Torn lines, and whatever else is none of ours.
+        // Skip torn lines and anything else that is not an event.
         if let Ok(entry) = serde_json::from_slice(&line) {
-            each(entry);
+            visit(entry);
         }
     }
 }
 
-/// The last `count` events, oldest first.
+/// Reads the last `count` events, oldest first.
 fn last_entries(path: &Path, count: usize) -> io::Result<Vec<Entry>> {
     let mut found: VecDeque<Entry> = VecDeque::new();
-    for file in youngest_first(path) {
-        let room = count - found.len();
-        if room == 0 {
+    for file in files_newest_first(path) {
+        let needed = count - found.len();
+        if needed == 0 {
             break;
         }
-        let mut here = VecDeque::new();
+        let mut from_file = VecDeque::new();
         scan(&file, |entry| {
-            if here.len() == room {
-                here.pop_front();
+            if from_file.len() == needed {
+                from_file.pop_front();
             }
-            here.push_back(entry);
+            from_file.push_back(entry);
         })?;
-        here.append(&mut found);
-        found = here;
+        from_file.append(&mut found);
+        found = from_file;
     }
     Ok(found.into())
 }
 
-/// Up to `most` events after number `after`, oldest first.
-fn entries_after(path: &Path, after: u64, most: usize) -> io::Result<Vec<Entry>> {
-    let mut wanted = Vec::new();
-    for file in youngest_first(path) {
-        wanted.push(file.clone());
+/// Reads up to `max_entries` events after sequence number `after`, oldest first.
+fn entries_after(path: &Path, after: u64, max_entries: usize) -> io::Result<Vec<Entry>> {
+    let mut relevant_files = Vec::new();
+    for file in files_newest_first(path) {
+        relevant_files.push(file.clone());
         let mut first = None;
         scan(&file, |entry| first = first.or(Some(entry.seq)))?;
         if first.is_some_and(|first| first <= after + 1) {
@@ -394,11 +415,11 @@ fn entries_after(path: &Path, after: u64, most: usize) -> io::Result<Vec<Entry>>
         }
     }
     let mut found: Vec<Entry> = Vec::new();
-    for file in wanted.iter().rev() {
+    for file in relevant_files.iter().rev() {
         scan(file, |entry| {
-            // A file that was put aside meanwhile may be seen twice.
-            let known = found.last().map_or(after, |last| last.seq);
-            if entry.seq > known && found.len() < most {
+            // A file that was rotated in the meantime may be read twice.
+            let last_seen = found.last().map_or(after, |last| last.seq);
+            if entry.seq > last_seen && found.len() < max_entries {
                 found.push(entry);
             }
         })?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 fn event(text: &str) -> LogEvent {
     let (state, consequence) = ("PRIM".into(), "replies are held".into());
     LogEvent {
-        kind: Kind::State,
+        kind: EventKind::State,
         state,
         reason: text.into(),
         reason_code: "holding".into(),
@@ -23,7 +23,7 @@ fn open(path: &Path) -> EventLog {
 }
 
 #[test]
-fn lines_say_when_where_why_and_what_follows() {
+fn entry_records_time_node_cause_and_consequence() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     open(&path).append(event("node2 is lost")).unwrap();
@@ -54,7 +54,7 @@ fn lines_say_when_where_why_and_what_follows() {
 }
 
 #[test]
-fn numbers_go_on_and_a_torn_line_harms_no_other() {
+fn sequence_continues_after_torn_line() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     open(&path).append(event("one")).unwrap();
@@ -72,29 +72,29 @@ fn numbers_go_on_and_a_torn_line_harms_no_other() {
 }
 
 #[test]
-fn what_was_cut_at_every_byte_is_opened() {
+fn log_opens_after_truncation_at_any_byte() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     let log = open(&path);
     log.append(event("one")).unwrap();
     log.append(event("two")).unwrap();
-    let whole = fs::read(&path).unwrap();
-    for length in 0..=whole.len() {
-        fs::write(&path, &whole[..length]).unwrap();
+    let content = fs::read(&path).unwrap();
+    for length in 0..=content.len() {
+        fs::write(&path, &content[..length]).unwrap();
         let log = open(&path);
         let before = log.tail(10).unwrap().len();
         log.append(event("next")).unwrap();
-        let now = read(&path, 10).unwrap();
+        let entries = read(&path, 10).unwrap();
         assert_eq!(
-            (now.len(), now.last().unwrap().seq),
+            (entries.len(), entries.last().unwrap().seq),
             (before + 1, before as u64 + 1),
-            "cut at {length}"
+            "truncated to {length} bytes"
         );
     }
 }
 
 #[test]
-fn files_are_put_aside_and_only_so_many_are_kept() {
+fn rotation_retains_limited_number_of_files() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     let log = open(&path);
@@ -109,15 +109,20 @@ fn files_are_put_aside_and_only_so_many_are_kept() {
     names.sort();
     assert_eq!(names, ["db.log", "db.log.1", "db.log.2"]);
     for name in names {
-        assert!(fs::metadata(temp.path().join(name)).unwrap().len() <= limits::LOG_MIN);
+        assert!(fs::metadata(temp.path().join(name)).unwrap().len() <= limits::MIN_LOG_BYTES);
     }
-    let kept = read(&path, 1000).unwrap();
-    assert!(kept.len() < 300 && kept.windows(2).all(|two| two[0].seq + 1 == two[1].seq));
-    assert_eq!(kept.last().unwrap().seq, 300);
+    let retained = read(&path, 1000).unwrap();
+    assert!(
+        retained.len() < 300
+            && retained
+                .windows(2)
+                .all(|pair| pair[0].seq + 1 == pair[1].seq)
+    );
+    assert_eq!(retained.last().unwrap().seq, 300);
     assert_eq!(open(&path).position(), 300);
-    // Who is far behind learns where what is kept begins.
+    // A reader that is far behind starts at the oldest retained event.
     let far = entries_after(&path, 5, 10).unwrap();
-    assert_eq!((far.len(), far[0].seq), (10, kept[0].seq));
+    assert_eq!((far.len(), far[0].seq), (10, retained[0].seq));
     let near = entries_after(&path, 290, 100).unwrap();
     assert_eq!(
         near.iter().map(|entry| entry.seq).collect::<Vec<_>>(),
@@ -126,12 +131,13 @@ fn files_are_put_aside_and_only_so_many_are_kept() {
 }
 
 #[test]
-fn who_follows_misses_nothing() {
+fn follower_misses_no_events() {
     let temp = tempfile::tempdir().unwrap();
-    // Small files, so that they are put aside meanwhile, and enough of them to lose none.
+    // Use small files, so that they rotate during the test, and retain enough of them to lose no
+    // event.
     let log = Arc::new(EventLog::open(&temp.path().join("db.log"), "node1", "db", 0, 100).unwrap());
     let writer = log.clone();
-    let wrote = std::thread::spawn(move || {
+    let writer_thread = std::thread::spawn(move || {
         for number in 0..3000 {
             writer.append(event(&number.to_string())).unwrap();
         }
@@ -143,26 +149,27 @@ fn who_follows_misses_nothing() {
             seen.push(entry.seq);
         }
     }
-    wrote.join().unwrap();
+    writer_thread.join().unwrap();
     assert!(seen.iter().copied().eq(1..=3000));
     assert!(log.follow(position, 7, Duration::from_millis(1)).is_empty());
 }
 
 #[test]
-fn long_texts_are_cut() {
+fn long_texts_are_truncated() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     let log = open(&path);
-    log.append(event(&"\u{1}ä".repeat(limits::EVENT))).unwrap();
-    assert!(fs::metadata(&path).unwrap().len() < limits::EVENT as u64 * 4);
+    log.append(event(&"\u{1}ä".repeat(limits::MAX_EVENT_BYTES)))
+        .unwrap();
+    assert!(fs::metadata(&path).unwrap().len() < limits::MAX_EVENT_BYTES as u64 * 4);
     assert_eq!(read(&path, 1).unwrap().len(), 1);
 }
 
 #[test]
-fn kinds_of_a_later_version_are_read() {
+fn unknown_event_kinds_are_accepted() {
     let line = r#"{"schema":1,"seq":1,"time":"t","node":"n","module":"m","kind":"new","reason":"r","reason_code":"c","more":1}"#;
     assert_eq!(
         serde_json::from_str::<Entry>(line).unwrap().kind,
-        Kind::Other
+        EventKind::Other
     );
 }

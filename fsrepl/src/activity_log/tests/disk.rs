@@ -1,5 +1,8 @@
-//! A disk in memory that keeps of everything not flushed what chance says: of a write in progress any of its
-//! sectors or the first ones, of names a beginning of what was done to them, of a file's size nothing.
+//! An in-memory disk that simulates power cuts.
+//!
+//! A power cut preserves a random part of the unflushed state: any subset or a prefix of the
+//! sectors of a write in progress, and a prefix of the pending directory operations. The size of an
+//! unflushed file is arbitrary.
 
 use super::super::ring::LogDirectory;
 use super::*;
@@ -7,24 +10,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub const SECTOR: usize = 512;
 
-/// A call that says it is done and is not: what a control removes.
+/// A flush that reports success without taking effect. Negative controls use it to show that each
+/// flush is necessary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lie {
+pub enum SkippedFlush {
     Write,
     File,
     Names,
 }
 
-/// Numbers that a seed repeats.
+/// A seeded pseudorandom number generator (SplitMix64).
 #[derive(Clone)]
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
-    pub fn new(seed: u64) -> Dice {
-        Dice(seed)
+impl SeededRng {
+    pub fn new(seed: u64) -> SeededRng {
+        SeededRng(seed)
     }
 
-    pub fn roll(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -32,7 +36,7 @@ impl Dice {
     }
 
     pub fn below(&mut self, end: u64) -> u64 {
-        self.roll() % end
+        self.next_u64() % end
     }
 
     pub fn one_in(&mut self, n: u64) -> bool {
@@ -44,38 +48,38 @@ impl Dice {
 struct Inode {
     durable: Vec<u8>,
     current: Vec<u8>,
-    /// Sectors whose current content may be lost.
-    loose: BTreeSet<usize>,
+    /// Sectors whose current content is not durable yet.
+    unflushed: BTreeSet<usize>,
 }
 
 impl Inode {
-    fn settle(&mut self, range: std::ops::Range<usize>) {
+    fn persist(&mut self, range: std::ops::Range<usize>) {
         self.durable.resize(self.current.len(), 0);
         self.durable[range.clone()].copy_from_slice(&self.current[range.clone()]);
-        self.loose
+        self.unflushed
             .retain(|sector| !range.contains(&(sector * SECTOR)));
     }
 
-    fn after_cut(&self, dice: &mut Dice) -> Vec<u8> {
+    fn after_power_cut(&self, rng: &mut SeededRng) -> Vec<u8> {
         let mut bytes = self.durable.clone();
-        if bytes.len() != self.current.len() && !dice.one_in(4) {
+        if bytes.len() != self.current.len() && !rng.one_in(4) {
             bytes.resize(
-                dice.below(self.current.len() as u64 / SECTOR as u64 + 1) as usize * SECTOR,
+                rng.below(self.current.len() as u64 / SECTOR as u64 + 1) as usize * SECTOR,
                 0,
             );
-        } else if dice.one_in(2) {
+        } else if rng.one_in(2) {
             bytes.resize(self.current.len(), 0);
         }
-        let style = dice.below(5);
-        let mut left = dice.below(self.loose.len() as u64 + 1);
-        for sector in &self.loose {
-            let kept = match style {
-                4 => left > 0,
-                density => dice.below(3) < density,
+        let style = rng.below(5);
+        let mut remaining = rng.below(self.unflushed.len() as u64 + 1);
+        for sector in &self.unflushed {
+            let persisted = match style {
+                4 => remaining > 0,
+                density => rng.below(3) < density,
             };
-            left = left.saturating_sub(1);
+            remaining = remaining.saturating_sub(1);
             let range = sector * SECTOR..(sector + 1) * SECTOR;
-            if kept && range.end <= bytes.len() {
+            if persisted && range.end <= bytes.len() {
                 bytes[range.clone()].copy_from_slice(&self.current[range]);
             }
         }
@@ -83,79 +87,83 @@ impl Inode {
     }
 }
 
-enum Naming {
+enum DirOp {
     Create(String, usize),
     Rename(String, String),
 }
 
-/// What a power cut leaves: the log's file, if there is one.
-pub type Kept = Option<Vec<u8>>;
+/// The content of the log file after a power cut, or `None` if the file does not exist.
+pub type LogImage = Option<Vec<u8>>;
 
-/// What a power cut is judged by, at the moment of each call: the content of the file under a name.
-pub type Judge = Box<dyn FnMut(Result<Vec<Block>, MarksLost>) + Send>;
+/// A callback that checks the log blocks that would survive a power cut during the current call.
+pub type CrashChecker = Box<dyn FnMut(Result<Vec<Block>, LogLoadError>) + Send>;
 
-pub struct World {
-    dice: Dice,
+pub struct DiskState {
+    rng: SeededRng,
     files: Vec<Inode>,
     names: BTreeMap<String, usize>,
-    pending: Vec<Naming>,
-    /// Called in the middle of this share of the calls (one in so many).
-    pub judge: Option<(Judge, u64)>,
-    pub lie: Option<Lie>,
-    /// The power goes in this call from now.
-    pub cut_in: Option<u64>,
-    /// The next write fails, and is there in part.
-    pub fails: bool,
-    /// No file can be made.
+    pending: Vec<DirOp>,
+    /// A checker and its sampling interval `n`. It runs in the middle of one in `n` calls on
+    /// average.
+    pub checker: Option<(CrashChecker, u64)>,
+    pub skipped_flush: Option<SkippedFlush>,
+    /// The number of calls that succeed before the power is cut.
+    pub calls_until_power_cut: Option<u64>,
+    /// If true, the next write fails after being partially applied.
+    pub fail_next_write: bool,
+    /// If true, creating a file fails with `StorageFull`.
     pub full: bool,
-    /// The power is off; what the disk holds.
-    pub left: Option<Kept>,
+    /// The surviving disk content once the power has been cut, or `None` while it is on.
+    pub crash_image: Option<LogImage>,
 }
 
 #[derive(Clone)]
-pub struct SimDisk(pub Arc<Mutex<World>>);
+pub struct SimDisk(pub Arc<Mutex<DiskState>>);
 
 impl SimDisk {
-    /// A disk that holds this log.
-    pub fn new(log: Kept, dice: Dice) -> SimDisk {
+    /// Creates a disk that contains the given log file.
+    pub fn new(log: LogImage, rng: SeededRng) -> SimDisk {
         let inode = log.map(|bytes| Inode {
             durable: bytes.clone(),
             current: bytes,
-            loose: BTreeSet::new(),
+            unflushed: BTreeSet::new(),
         });
         let names = inode.iter().map(|_| ("dirty-log".to_owned(), 0)).collect();
         let files = inode.into_iter().collect();
-        let world = World {
-            dice,
+        let state = DiskState {
+            rng,
             files,
             names,
             pending: Vec::new(),
-            judge: None,
-            lie: None,
-            cut_in: None,
-            fails: false,
+            checker: None,
+            skipped_flush: None,
+            calls_until_power_cut: None,
+            fail_next_write: false,
             full: false,
-            left: None,
+            crash_image: None,
         };
-        SimDisk(Arc::new(Mutex::new(world)))
+        SimDisk(Arc::new(Mutex::new(state)))
     }
 
     pub fn is_off(&self) -> bool {
-        self.0.lock().left.is_some()
+        self.0.lock().crash_image.is_some()
     }
 
-    /// What a power cut leaves now, or has left.
-    pub fn cut(&self) -> Kept {
-        let mut world = self.0.lock();
-        world.left.clone().unwrap_or_else(|| world.after_cut())
+    /// Returns the log file as it would survive a power cut now, or as it survived an earlier one.
+    pub fn crash_image(&self) -> LogImage {
+        let mut state = self.0.lock();
+        state
+            .crash_image
+            .clone()
+            .unwrap_or_else(|| state.after_power_cut())
     }
 }
 
-/// The blocks of what a cut left.
-pub fn blocks(log: Kept) -> Result<Vec<Block>, MarksLost> {
-    let bytes = log.ok_or(MarksLost::Missing)?;
+/// Splits a surviving log file into blocks. Fails if it is missing or ends in a partial block.
+pub fn split_into_blocks(log: LogImage) -> Result<Vec<Block>, LogLoadError> {
+    let bytes = log.ok_or(LogLoadError::Missing)?;
     if bytes.len() % BLOCK != 0 {
-        return Err(MarksLost::Size);
+        return Err(LogLoadError::Size);
     }
     Ok(bytes
         .chunks_exact(BLOCK)
@@ -163,35 +171,36 @@ pub fn blocks(log: Kept) -> Result<Vec<Block>, MarksLost> {
         .collect())
 }
 
-fn off() -> io::Error {
+fn powered_off_error() -> io::Error {
     io::Error::from(io::ErrorKind::NotConnected)
 }
 
-impl World {
-    fn after_cut(&mut self) -> Kept {
+impl DiskState {
+    fn after_power_cut(&mut self) -> LogImage {
         let mut names = self.names.clone();
-        let kept = self.dice.below(self.pending.len() as u64 + 1) as usize;
-        self.pending[..kept]
+        let persisted = self.rng.below(self.pending.len() as u64 + 1) as usize;
+        self.pending[..persisted]
             .iter()
-            .for_each(|naming| apply(&mut names, naming));
+            .for_each(|dir_op| apply_dir_op(&mut names, dir_op));
         let inode = *names.get("dirty-log")?;
-        let World { files, dice, .. } = self;
-        Some(files[inode].after_cut(dice))
+        let DiskState { files, rng, .. } = self;
+        Some(files[inode].after_power_cut(rng))
     }
 
-    /// The middle of a call: the power may go here.
-    fn middle(&mut self) -> io::Result<()> {
-        if let Some((mut judge, share)) = self.judge.take() {
-            if self.dice.one_in(share) {
-                let log = self.after_cut();
-                judge(blocks(log));
+    /// A crash point in the middle of a call. May run the checker, and cuts the power if that is
+    /// due.
+    fn crash_point(&mut self) -> io::Result<()> {
+        if let Some((mut checker, sample_interval)) = self.checker.take() {
+            if self.rng.one_in(sample_interval) {
+                let log = self.after_power_cut();
+                checker(split_into_blocks(log));
             }
-            self.judge = Some((judge, share));
+            self.checker = Some((checker, sample_interval));
         }
-        match &mut self.cut_in {
+        match &mut self.calls_until_power_cut {
             Some(0) => {
-                self.left = Some(self.after_cut());
-                Err(off())
+                self.crash_image = Some(self.after_power_cut());
+                Err(powered_off_error())
             }
             Some(n) => {
                 *n -= 1;
@@ -201,21 +210,21 @@ impl World {
         }
     }
 
-    fn on(&self) -> io::Result<()> {
-        if self.left.is_some() {
-            Err(off())
+    fn ensure_powered(&self) -> io::Result<()> {
+        if self.crash_image.is_some() {
+            Err(powered_off_error())
         } else {
             Ok(())
         }
     }
 }
 
-fn apply(names: &mut BTreeMap<String, usize>, naming: &Naming) {
-    match naming {
-        Naming::Create(name, inode) => {
+fn apply_dir_op(names: &mut BTreeMap<String, usize>, dir_op: &DirOp) {
+    match dir_op {
+        DirOp::Create(name, inode) => {
             names.insert(name.clone(), *inode);
         }
-        Naming::Rename(from, to) => {
+        DirOp::Rename(from, to) => {
             if let Some(inode) = names.remove(from) {
                 names.insert(to.clone(), inode);
             }
@@ -230,57 +239,57 @@ fn bytes_of(blocks: &[Block]) -> Vec<u8> {
 impl LogDirectory for SimDisk {
     type File = usize;
 
-    fn read(&self, name: &str, most: usize) -> Result<Vec<Block>, MarksLost> {
-        let world = self.0.lock();
-        let inode = *world.names.get(name).ok_or(MarksLost::Missing)?;
-        let found = blocks(Some(world.files[inode].current.clone()))?;
-        if found.len() > most {
-            Err(MarksLost::Size)
+    fn read(&self, name: &str, max_blocks: usize) -> Result<Vec<Block>, LogLoadError> {
+        let state = self.0.lock();
+        let inode = *state.names.get(name).ok_or(LogLoadError::Missing)?;
+        let found = split_into_blocks(Some(state.files[inode].current.clone()))?;
+        if found.len() > max_blocks {
+            Err(LogLoadError::Size)
         } else {
             Ok(found)
         }
     }
 
     fn create(&self, name: &str, blocks: &[Block]) -> io::Result<usize> {
-        let mut world = self.0.lock();
-        world.on()?;
-        if world.full {
+        let mut state = self.0.lock();
+        state.ensure_powered()?;
+        if state.full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let current = bytes_of(blocks);
-        let loose = (0..current.len() / SECTOR).collect();
-        let inode = world.files.len();
-        world.files.push(Inode {
+        let unflushed = (0..current.len() / SECTOR).collect();
+        let inode = state.files.len();
+        state.files.push(Inode {
             durable: Vec::new(),
             current,
-            loose,
+            unflushed,
         });
-        world.pending.push(Naming::Create(name.to_owned(), inode));
-        world.middle()?;
+        state.pending.push(DirOp::Create(name.to_owned(), inode));
+        state.crash_point()?;
         Ok(inode)
     }
 
     fn flush(&self, file: &usize) -> io::Result<()> {
-        let mut world = self.0.lock();
-        world.on()?;
-        world.middle()?;
-        if world.lie != Some(Lie::File) {
-            let end = world.files[*file].current.len();
-            world.files[*file].settle(0..end);
+        let mut state = self.0.lock();
+        state.ensure_powered()?;
+        state.crash_point()?;
+        if state.skipped_flush != Some(SkippedFlush::File) {
+            let end = state.files[*file].current.len();
+            state.files[*file].persist(0..end);
         }
         Ok(())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn Disk>> {
-        let world = self.0.lock();
-        world.on()?;
-        let mut names = world.names.clone();
-        world
+        let state = self.0.lock();
+        state.ensure_powered()?;
+        let mut names = state.names.clone();
+        state
             .pending
             .iter()
-            .for_each(|naming| apply(&mut names, naming));
+            .for_each(|dir_op| apply_dir_op(&mut names, dir_op));
         let inode = *names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        drop(world);
+        drop(state);
         Ok(Box::new(OpenFile {
             disk: self.clone(),
             inode,
@@ -288,28 +297,28 @@ impl LogDirectory for SimDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut world = self.0.lock();
-        world.on()?;
-        world
+        let mut state = self.0.lock();
+        state.ensure_powered()?;
+        state
             .pending
-            .push(Naming::Rename(from.to_owned(), to.to_owned()));
-        world.middle()
+            .push(DirOp::Rename(from.to_owned(), to.to_owned()));
+        state.crash_point()
     }
 
     fn remove(&self, _: &str) -> io::Result<()> {
-        // A file that could not be made.
-        self.0.lock().on()
+        // Only called to clean up after a failed `create`, so there is nothing to remove.
+        self.0.lock().ensure_powered()
     }
 
-    fn flush_names(&self) -> io::Result<()> {
-        let mut world = self.0.lock();
-        world.on()?;
-        world.middle()?;
-        if world.lie != Some(Lie::Names) {
-            let pending = std::mem::take(&mut world.pending);
+    fn flush_directory(&self) -> io::Result<()> {
+        let mut state = self.0.lock();
+        state.ensure_powered()?;
+        state.crash_point()?;
+        if state.skipped_flush != Some(SkippedFlush::Names) {
+            let pending = std::mem::take(&mut state.pending);
             pending
                 .iter()
-                .for_each(|naming| apply(&mut world.names, naming));
+                .for_each(|dir_op| apply_dir_op(&mut state.names, dir_op));
         }
         Ok(())
     }
@@ -322,25 +331,27 @@ struct OpenFile {
 
 impl Disk for OpenFile {
     fn write(&mut self, first: u64, blocks: &[Block]) -> io::Result<()> {
-        let mut world = self.disk.0.lock();
-        world.on()?;
+        let mut state = self.disk.0.lock();
+        state.ensure_powered()?;
         let bytes = bytes_of(blocks);
-        let at = first as usize * BLOCK;
-        let range = at..at + bytes.len();
-        let inode = &mut world.files[self.inode];
+        let offset = first as usize * BLOCK;
+        let range = offset..offset + bytes.len();
+        let inode = &mut state.files[self.inode];
         inode.current[range.clone()].copy_from_slice(&bytes);
-        inode.loose.extend(range.start / SECTOR..range.end / SECTOR);
-        world.middle()?;
-        if std::mem::take(&mut world.fails) {
-            // Whatever has arrived stays, and nobody is told what that is.
-            let World { files, dice, .. } = &mut *world;
+        inode
+            .unflushed
+            .extend(range.start / SECTOR..range.end / SECTOR);
+        state.crash_point()?;
+        if std::mem::take(&mut state.fail_next_write) {
+            // An arbitrary part of the write persists, and the caller cannot know which.
+            let DiskState { files, rng, .. } = &mut *state;
             let inode = &mut files[self.inode];
-            inode.current = inode.after_cut(dice);
-            inode.settle(range);
+            inode.current = inode.after_power_cut(rng);
+            inode.persist(range);
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        if world.lie != Some(Lie::Write) {
-            world.files[self.inode].settle(range);
+        if state.skipped_flush != Some(SkippedFlush::Write) {
+            state.files[self.inode].persist(range);
         }
         Ok(())
     }

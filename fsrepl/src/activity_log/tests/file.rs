@@ -1,4 +1,4 @@
-//! The log as a file: reopening, damage, figures.
+//! Tests of the activity log on a real file: reopening, corruption and performance.
 
 use super::*;
 use std::os::unix::fs::FileExt;
@@ -6,133 +6,139 @@ use std::{fs, path};
 
 const SMALL: Limits = Limits { slots: 256 };
 
-fn directory() -> (tempfile::TempDir, fs::File) {
+fn temp_directory() -> (tempfile::TempDir, fs::File) {
     let dir = tempfile::tempdir().unwrap();
     let handle = fs::File::open(dir.path()).unwrap();
     (dir, handle)
 }
 
-fn log(dir: &tempfile::TempDir) -> path::PathBuf {
+fn log_path(dir: &tempfile::TempDir) -> path::PathBuf {
     dir.path().join("dirty-log")
 }
 
-fn scribble(dir: &tempfile::TempDir, at: u64) {
+fn flip_bit(dir: &tempfile::TempDir, offset: u64) {
     let file = fs::File::options()
         .read(true)
         .write(true)
-        .open(log(dir))
+        .open(log_path(dir))
         .unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 0x10], offset).unwrap();
 }
 
-/// A log that was closed with nothing marked.
-fn closed() -> (tempfile::TempDir, fs::File) {
-    let (dir, handle) = directory();
+/// Creates a log that was closed cleanly with no dirty regions.
+fn cleanly_closed_log() -> (tempfile::TempDir, fs::File) {
+    let (dir, handle) = temp_directory();
     let activity_log = ActivityLog::create(&handle, SMALL).unwrap();
-    activity_log.in_sync(0);
+    activity_log.set_in_sync(0);
     activity_log.close_clean(0, ObjectId(1000)).unwrap();
     (dir, handle)
 }
 
 #[test]
-fn a_new_log_knows_nothing() {
-    let (_dir, handle) = directory();
-    let (_, found) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert_eq!(found.full_compare_reason, Some(MarksLost::Missing));
-    assert!(found.dirty.is_everything() && !found.clean);
-    let (_, again) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert_eq!(again.full_compare_reason, None);
-    assert!(again.dirty.is_everything() && !again.clean);
+fn new_log_reports_everything_dirty() {
+    let (_dir, handle) = temp_directory();
+    let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert_eq!(recovered.full_compare_reason, Some(LogLoadError::Missing));
+    assert!(recovered.dirty.is_everything() && !recovered.clean);
+    let (_, reopened) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert_eq!(reopened.full_compare_reason, None);
+    assert!(reopened.dirty.is_everything() && !reopened.clean);
 }
 
 #[test]
-fn clean_is_clean_once() {
-    let (_dir, handle) = closed();
-    let (activity_log, found) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert!(found.clean && found.dirty.is_empty());
-    assert_eq!(found.birth_floor, ObjectId(1000));
+fn reopening_clears_clean_shutdown_flag() {
+    let (_dir, handle) = cleanly_closed_log();
+    let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert!(recovered.clean && recovered.dirty.is_empty());
+    assert_eq!(recovered.id_high_water, ObjectId(1000));
     touch(&activity_log, 5, 1);
     drop(activity_log);
-    let (_, found) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert!(!found.clean);
-    assert!(found.dirty.covers(attrs(5)) && !found.dirty.covers(attrs(6)));
+    let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert!(!recovered.clean);
+    assert!(recovered.dirty.covers(attrs(5)) && !recovered.dirty.covers(attrs(6)));
 }
 
 #[test]
-fn closed_while_alone_keeps_the_marks() {
-    let (_dir, handle) = closed();
+fn clean_close_while_degraded_keeps_dirty_regions() {
+    let (_dir, handle) = cleanly_closed_log();
     let (activity_log, _) = ActivityLog::open(&handle, SMALL).unwrap();
     touch(&activity_log, 5, 1);
     activity_log.close_clean(1, ObjectId(2000)).unwrap();
     let op = activity_log.begin();
     assert!(
         op.mark_attrs(ObjectId(5)).is_err(),
-        "a closed journal marks nothing"
+        "a closed activity log must reject new marks"
     );
     drop(op);
-    let (_, found) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert!(found.clean && found.dirty.covers(attrs(5)));
-    assert_eq!(found.birth_floor, ObjectId(1000));
+    let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert!(recovered.clean && recovered.dirty.covers(attrs(5)));
+    assert_eq!(recovered.id_high_water, ObjectId(1000));
 }
 
 #[test]
-fn marks_outlive_several_runs_and_a_smaller_table() {
-    let (_dir, handle) = closed();
+fn dirty_regions_survive_restarts_and_smaller_table() {
+    let (_dir, handle) = cleanly_closed_log();
     for run in 0..5u64 {
-        let (activity_log, found) = ActivityLog::open(&handle, SMALL).unwrap();
-        assert!((0..run * 40).all(|n| found.dirty.covers(attrs(1 + n))));
+        let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+        assert!((0..run * 40).all(|n| recovered.dirty.covers(attrs(1 + n))));
         (0..40).for_each(|n| touch(&activity_log, 1 + run * 40 + n, 1));
     }
     let (activity_log, _) = ActivityLog::open(&handle, Limits { slots: 16 }).unwrap();
     drop(activity_log);
-    let (_, found) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert!((0..200).all(|n| found.dirty.covers(attrs(1 + n))));
+    let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert!((0..200).all(|n| recovered.dirty.covers(attrs(1 + n))));
     assert!(
-        !found
+        !recovered
             .dirty
-            .covers(MarkKey::object(Aspect::Content, ObjectId(5)))
+            .covers(RegionKey::object(Aspect::Content, ObjectId(5)))
     );
 }
 
 #[test]
-fn one_superblock_is_enough_and_none_is_not() {
-    let (dir, handle) = closed();
-    let end = fs::metadata(log(&dir)).unwrap().len();
-    scribble(&dir, 30);
+fn recovery_needs_one_valid_superblock() {
+    let (dir, handle) = cleanly_closed_log();
+    let end = fs::metadata(log_path(&dir)).unwrap().len();
+    flip_bit(&dir, 30);
     assert_eq!(
         Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason,
         None
     );
-    scribble(&dir, end - BLOCK as u64 + 30);
-    let (_, found) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert_eq!(found.full_compare_reason, Some(MarksLost::Superblocks));
-    assert!(found.dirty.is_everything() && !found.clean);
+    flip_bit(&dir, end - BLOCK as u64 + 30);
+    let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert_eq!(
+        recovered.full_compare_reason,
+        Some(LogLoadError::Superblocks)
+    );
+    assert!(recovered.dirty.is_everything() && !recovered.clean);
 }
 
 #[test]
-fn damage_anywhere_in_the_ring_is_never_clean() {
-    let (dir, handle) = closed();
-    let end = fs::metadata(log(&dir)).unwrap().len();
-    for at in (BLOCK as u64..end - BLOCK as u64).step_by(509) {
-        scribble(&dir, at);
-        let found = Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle)));
+fn corruption_anywhere_in_ring_forces_full_compare() {
+    let (dir, handle) = cleanly_closed_log();
+    let end = fs::metadata(log_path(&dir)).unwrap().len();
+    for offset in (BLOCK as u64..end - BLOCK as u64).step_by(509) {
+        flip_bit(&dir, offset);
+        let recovered = Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle)));
         assert_eq!(
-            found.full_compare_reason,
-            Some(MarksLost::Records),
-            "byte {at}"
+            recovered.full_compare_reason,
+            Some(LogLoadError::Records),
+            "byte {offset}"
         );
-        assert!(found.dirty.is_everything() && !found.clean);
-        scribble(&dir, at);
+        assert!(recovered.dirty.is_everything() && !recovered.clean);
+        flip_bit(&dir, offset);
     }
     assert!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).clean);
 }
 
 #[test]
-fn a_shortened_or_foreign_file_is_lost() {
-    let (dir, handle) = closed();
-    let file = fs::File::options().write(true).open(log(&dir)).unwrap();
+fn truncated_or_foreign_log_forces_full_compare() {
+    let (dir, handle) = cleanly_closed_log();
+    let file = fs::File::options()
+        .write(true)
+        .open(log_path(&dir))
+        .unwrap();
     let end = file.metadata().unwrap().len();
     file.set_len(end - BLOCK as u64).unwrap();
     assert!(
@@ -143,52 +149,52 @@ fn a_shortened_or_foreign_file_is_lost() {
     file.set_len(100).unwrap();
     assert_eq!(
         Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason,
-        Some(MarksLost::Size)
+        Some(LogLoadError::Size)
     );
-    // Records of another log with the same shape do not pass for its own.
-    let (other, other_handle) = closed();
-    let (mine, mine_handle) = closed();
-    let record = fs::read(log(&other)).unwrap()[3 * BLOCK..4 * BLOCK].to_vec();
+    // A record from another log of the same size must not be accepted.
+    let (other, other_handle) = cleanly_closed_log();
+    let (local, local_handle) = cleanly_closed_log();
+    let record = fs::read(log_path(&other)).unwrap()[3 * BLOCK..4 * BLOCK].to_vec();
     fs::File::options()
         .write(true)
-        .open(log(&mine))
+        .open(log_path(&local))
         .unwrap()
         .write_all_at(&record, 3 * BLOCK as u64)
         .unwrap();
     assert!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&other_handle))).clean);
     assert_eq!(
-        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&mine_handle))).full_compare_reason,
-        Some(MarksLost::Records)
+        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&local_handle))).full_compare_reason,
+        Some(LogLoadError::Records)
     );
 }
 
 #[test]
-fn the_note_is_kept() {
-    let (_dir, handle) = closed();
-    let (activity_log, found) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert!(found.note.is_empty());
+fn note_survives_reopening() {
+    let (_dir, handle) = cleanly_closed_log();
+    let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert!(recovered.note.is_empty());
     activity_log.set_note(b"in sync, open").unwrap();
     drop(activity_log);
-    let (activity_log, found) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert_eq!(found.note, b"in sync, open");
+    let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
+    assert_eq!(recovered.note, b"in sync, open");
     assert_eq!(activity_log.note(), b"in sync, open");
     assert!(
         activity_log
-            .set_note(&[0; limits::JOURNAL_NOTE + 1])
+            .set_note(&[0; limits::ACTIVITY_LOG_NOTE_BYTES + 1])
             .is_err()
     );
 }
 
 #[test]
-fn works_without_direct_writes() {
+fn log_works_without_direct_io() {
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else {
         return testbed::skip("/dev/shm is not writable");
     };
     let handle = fs::File::open(dir.path()).unwrap();
     let activity_log = ActivityLog::create(&handle, SMALL).unwrap();
-    activity_log.in_sync(0);
+    activity_log.set_in_sync(0);
     activity_log.checkpoint(0, ObjectId(100)).unwrap();
-    activity_log.stable(0).unwrap();
+    activity_log.advance_stable(0).unwrap();
     touch(&activity_log, 5, 1);
     drop(activity_log);
     assert!(
@@ -200,17 +206,18 @@ fn works_without_direct_writes() {
     );
 }
 
-/// `cargo test --release -p fsrepl activity_log -- --ignored --nocapture figures`
+/// Measures the cost of marking. Run it with `cargo test --release -p fsrepl activity_log --
+/// --ignored --nocapture benchmark_marking`.
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "benchmark"]
 #[allow(clippy::print_stdout)]
-fn figures() {
+fn benchmark_marking() {
     use std::time::Instant;
-    let (_dir, handle) = directory();
+    let (_dir, handle) = temp_directory();
     let activity_log = ActivityLog::create(&handle, Limits::default()).unwrap();
-    activity_log.in_sync(0);
+    activity_log.set_in_sync(0);
     activity_log.checkpoint(0, ObjectId(1 << 40)).unwrap();
-    activity_log.stable(0).unwrap();
+    activity_log.advance_stable(0).unwrap();
     let cold = |n: u64| {
         let start = Instant::now();
         (0..n).for_each(|i| {
@@ -221,7 +228,7 @@ fn figures() {
         start.elapsed().as_secs_f64() * 1e6 / n as f64
     };
     println!("cold mark, one thread: {:.1} us", cold(1000));
-    let hot = |threads: u64, young: bool| {
+    let hot = |threads: u64, above_high_water: bool| {
         let start = Instant::now();
         std::thread::scope(|scope| {
             for t in 0..threads {
@@ -229,7 +236,7 @@ fn figures() {
                 scope.spawn(move || {
                     for i in 0..2_000_000u64 {
                         let op = activity_log.begin();
-                        let id = if young {
+                        let id = if above_high_water {
                             1 << 41
                         } else {
                             16 + (i + t * 100) % 1000
@@ -243,11 +250,14 @@ fn figures() {
         start.elapsed().as_secs_f64() * 1e9 / 2e6
     };
     println!(
-        "hot mark with begin and finish: {:.0} ns, two threads {:.0} ns",
+        "active region with begin and finish: {:.0} ns, two threads {:.0} ns",
         hot(1, false),
         hot(2, false)
     );
-    println!("young object with begin and finish: {:.0} ns", hot(1, true));
+    println!(
+        "object above the ID high-water mark, with begin and finish: {:.0} ns",
+        hot(1, true)
+    );
     let start = Instant::now();
     std::thread::scope(|scope| {
         for t in 0..8u64 {

@@ -1,70 +1,83 @@
-//! Watches one session's connections from a thread that nothing holds up: it takes no lock that somebody keeps while he waits
-//! for the secondary, and sends nothing where there is no room.
+//! Monitors the connections of one session from a thread that cannot be blocked. It takes no lock
+//! that another thread holds while waiting for the secondary, and it does not send when the queue
+//! is full.
 
-use super::{STUCK, Shared, thread};
-use crate::limits::{APPLY_STILL, FLUSH_STILL, RESYNC_STUCK, RETRY_IS_NEWS};
-use crate::replica::keepalive::{Keepalive, PeerHealth, Standstill};
-use crate::replica::mode::{self, PATH, PEER_SILENT, PEER_STILL, Reason};
-use crate::report::{Data, State};
-use crate::resync::Watch;
-use crate::transport::{Flow, Link};
+use super::{PrimaryShared, RESYNC_STUCK, spawn_named};
+use crate::limits::{
+    APPLY_STALL_TIMEOUT, FLUSH_STALL_TIMEOUT, RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY,
+};
+use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
+use crate::replica::mode::{self, PATH_STALLED, PEER_SILENT, PEER_STALLED, Reason};
+use crate::report::{DataState, State};
+use crate::resync::ResyncWatchdog;
+use crate::transport::{Link, TcpSendStats};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Starts to watch session `epoch` over `links`, the ordered one and the one for questions. A resync that lasts is told, also
-/// where the one before it failed.
-pub(super) fn start(shared: &Arc<Shared>, epoch: u32, links: [Arc<Link>; 2], resync: String) {
+/// Starts monitoring session `epoch`. `links` are the ordered and the bulk connection.
+/// `resync_reason` is reported if the resync runs for some time, even if the previous one failed.
+pub(super) fn start(
+    shared: &Arc<PrimaryShared>,
+    epoch: u32,
+    links: [Arc<Link>; 2],
+    resync_reason: String,
+) {
     let watched = shared.clone();
-    let beat = move || {
-        watch(&watched, epoch, &links, resync);
-        // Whoever asks the secondary something must not wait for an answer, nor for room to ask.
+    let monitor = move || {
+        monitor_session(&watched, epoch, &links, resync_reason);
+        // Unblock any thread that is sending a query or waiting for a response on the bulk
+        // connection.
         links[1].shutdown();
     };
-    if let Err(why) = thread("pulse", beat) {
+    if let Err(err) = spawn_named("pulse", monitor) {
         shared.primary.drop_peer(
-            format!("its connection cannot be watched: {why}"),
+            format!("failed to start the keepalive thread: {err}"),
             "internal",
         );
     }
 }
 
-fn watch(shared: &Shared, epoch: u32, links: &[Arc<Link>; 2], resync: String) {
+fn monitor_session(
+    shared: &PrimaryShared,
+    epoch: u32,
+    links: &[Arc<Link>; 2],
+    resync_reason: String,
+) {
     let primary = &shared.primary;
     let timeout = shared.options.peer_timeout;
-    let (began, mut resync) = (Instant::now(), Some(resync));
-    let mut pulse = Keepalive::new(timeout, primary.now());
-    crate::sys::patient(pulse.slack());
-    let mut stuck = Watch::new(RESYNC_STUCK, primary.now());
-    let mut ways = [Standstill::new(timeout), Standstill::new(timeout)];
-    let mut applies = Standstill::new(APPLY_STILL.max(timeout));
-    let mut flushes = Standstill::new(FLUSH_STILL.max(timeout));
+    let (started, mut resync_reason) = (Instant::now(), Some(resync_reason));
+    let mut keepalive = Keepalive::new(timeout, primary.now());
+    crate::sys::set_timer_slack(keepalive.slack());
+    let mut resync_watchdog = ResyncWatchdog::new(RESYNC_STALL_TIMEOUT, primary.now());
+    let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
+    let mut apply_stall = StallDetector::new(APPLY_STALL_TIMEOUT.max(timeout));
+    let mut flush_stall = StallDetector::new(FLUSH_STALL_TIMEOUT.max(timeout));
     let mut congested = false;
-    while primary.try_attached(epoch) {
-        let (heard, sent) = primary.heard_and_sent();
+    while primary.may_be_attached(epoch) {
+        let (last_received, last_sent) = primary.last_received_and_sent();
         let now = primary.now();
-        std::thread::sleep(
-            ways.iter()
-                .fold(pulse.pause(now, heard, sent), |pause, way| {
-                    way.pause(now, pause)
-                }),
-        );
-        // Held: the resync must not end, and the state be PRIM, before this is said.
+        std::thread::sleep(send_stalls.iter().fold(
+            keepalive.next_check_in(now, last_received, last_sent),
+            |pause, detector| detector.next_check_in(now, pause),
+        ));
+        // Hold the lock, so that the resync cannot complete and set `PRIM` before this state is
+        // reported.
         let running = shared.progress.lock();
         let progress = running.clone();
         if progress.is_some()
-            && began.elapsed() > RETRY_IS_NEWS
-            && let Some(resync) = resync.take()
+            && started.elapsed() > RETRY_REPORT_DELAY
+            && let Some(resync_reason) = resync_reason.take()
         {
             shared
                 .status
-                .set(State::Alone, Data::Uptodate, resync, "resync");
+                .set(State::Alone, DataState::Uptodate, resync_reason, "resync");
         }
         drop(running);
-        let (heard, sent) = primary.heard_and_sent();
+        let (last_received, last_sent) = primary.last_received_and_sent();
         let now = primary.now();
-        match pulse.tick(now, heard, sent) {
-            PeerHealth::Well => {}
-            PeerHealth::Speak => primary.send_keepalive(),
+        match keepalive.tick(now, last_received, last_sent) {
+            PeerHealth::Healthy => {}
+            PeerHealth::KeepaliveDue => primary.send_keepalive(),
             PeerHealth::Lost(_) if links[0].has_unread_bytes() => {}
             PeerHealth::Lost(silence) => {
                 let reason = format!(
@@ -76,81 +89,90 @@ fn watch(shared: &Shared, epoch: u32, links: &[Arc<Link>; 2], resync: String) {
         }
         if congested != primary.is_congested() {
             congested = !congested;
-            shared.status.changed();
+            shared.status.notify_watchers();
         }
         let acknowledged = primary.acknowledged();
         if let Some(progress) = &progress
-            && let Some(still) = stuck.tick(now, acknowledged, progress)
+            && let Some(stalled_for) = resync_watchdog.tick(now, acknowledged, progress)
         {
-            let cause = progress.cause(acknowledged);
+            let cause = progress.stall_cause(acknowledged);
             primary.drop_peer(
                 format!(
-                    "the resync has not moved for {:.0} s: {cause}",
-                    still.as_secs_f32()
+                    "the resync has made no progress for {:.0} s: {cause}",
+                    stalled_for.as_secs_f32()
                 ),
-                STUCK,
+                RESYNC_STUCK,
             );
         }
-        // Where the secondary is not heard either, its silence is the reason, and due as soon.
-        let is_heard = now.saturating_sub(heard) < timeout / 2;
-        if let Some((reason, code)) =
-            stands_still(shared, links, &mut ways, (now, pulse.forgiven())).filter(|_| is_heard)
+        // If nothing is received either, the silence timeout expires at the same time and is the
+        // better reason.
+        let is_receiving = now.saturating_sub(last_received) < timeout / 2;
+        if let Some((reason, code)) = detect_send_stall(
+            shared,
+            links,
+            &mut send_stalls,
+            (now, keepalive.grace_start()),
+        )
+        .filter(|_| is_receiving)
         {
             primary.drop_peer(reason, code);
         }
-        let arrived = links[0].flow().map_or(0, |flow| flow.arrived);
-        // A resync has a longer patience, above, as long as no application waits for what it sends.
-        let held_up = primary.holds_up() || shared.volume.objects.locks.are_waited_for();
-        let waits = (progress.is_none() || held_up) && primary.is_behind(acknowledged);
-        if let Some(still) = applies.tick(
+        let bytes_acked = links[0].send_stats().map_or(0, |stats| stats.bytes_acked);
+        // A resync has the longer timeout above, unless an application request is blocked behind
+        // its data.
+        let blocks_application =
+            primary.has_blocked_requests() || shared.volume.objects.locks.has_waiters();
+        let is_waiting =
+            (progress.is_none() || blocks_application) && primary.is_behind(acknowledged);
+        if let Some(stalled_for) = apply_stall.tick(
             now,
-            pulse.forgiven(),
-            waits,
-            acknowledged.wrapping_add(arrived),
+            keepalive.grace_start(),
+            is_waiting,
+            acknowledged.wrapping_add(bytes_acked),
         ) {
             let reason = format!(
-                "the secondary is there and has applied nothing for {:.0} s: look at its disk and its log",
-                still.as_secs_f32()
+                "the secondary is reachable but has applied nothing for {:.0} s: check its disk and its log",
+                stalled_for.as_secs_f32()
             );
-            primary.drop_peer(reason, PEER_STILL);
+            primary.drop_peer(reason, PEER_STALLED);
         }
         let flush = primary.oldest_flush();
-        if let Some(still) = flushes.tick(
+        if let Some(stalled_for) = flush_stall.tick(
             now,
-            pulse.forgiven(),
+            keepalive.grace_start(),
             flush.is_some(),
             flush.unwrap_or_default(),
         ) {
             let reason = format!(
-                "the secondary has not finished a flush for {:.0} s: look at its disk",
-                still.as_secs_f32()
+                "the secondary has not completed a flush for {:.0} s: check its disk",
+                stalled_for.as_secs_f32()
             );
-            primary.drop_peer(reason, PEER_STILL);
+            primary.drop_peer(reason, PEER_STALLED);
         }
     }
 }
 
-/// Bytes on one of the ways do not arrive: why, as far as it can be known.
-fn stands_still(
-    shared: &Shared,
+/// Returns the most specific known reason if sent data is not arriving on one of the connections.
+fn detect_send_stall(
+    shared: &PrimaryShared,
     links: &[Arc<Link>; 2],
-    ways: &mut [Standstill; 2],
-    (now, forgiven): (Duration, Duration),
+    send_stalls: &mut [StallDetector; 2],
+    (now, grace_start): (Duration, Duration),
 ) -> Option<Reason> {
-    let [ordered, questions] = [links[0].flow()?, links[1].flow()?];
-    let mut still = |at: usize, flow: Flow| {
-        ways[at]
-            .tick(now, forgiven, flow.on_way, flow.arrived)
+    let [ordered, bulk] = [links[0].send_stats()?, links[1].send_stats()?];
+    let mut is_stalled = |index: usize, stats: TcpSendStats| {
+        send_stalls[index]
+            .tick(now, grace_start, stats.has_unacked, stats.bytes_acked)
             .is_some()
     };
-    let (operations_stand, questions_stand) = (still(0, ordered), still(1, questions));
-    if operations_stand {
-        let unknown = (
-            "what is sent to the secondary does not arrive".to_owned(),
-            PATH,
+    let (ordered_stalled, bulk_stalled) = (is_stalled(0, ordered), is_stalled(1, bulk));
+    if ordered_stalled {
+        let fallback = (
+            "data sent to the secondary does not arrive".to_owned(),
+            PATH_STALLED,
         );
-        return Some(shared.primary.explain(&links[0], unknown));
+        return Some(shared.primary.refine_reason(&links[0], fallback));
     }
-    // The small words on the other connection do arrive.
-    (questions_stand && !ordered.on_way).then(|| mode::narrow("the secondary"))
+    // Small packets still arrive on the ordered connection, which suggests an MTU problem.
+    (bulk_stalled && !ordered.has_unacked).then(|| mode::mtu_black_hole("the secondary"))
 }

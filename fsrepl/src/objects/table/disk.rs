@@ -1,48 +1,52 @@
-//! The table and its disk: what is written when, what leaves memory, and what is forgotten.
+//! Persistence of the object table: writing changes, evicting entries from memory and discarding
+//! objects.
 
-use super::{EntryChange, SHARDS, SessionBits, Table};
+use super::{EntryChange, EvictedEpochs, SHARDS, Table};
 use crate::id::ObjectId;
-use crate::limits::{OBJECTS_IN_MEMORY, OBJECTS_PENDING, OBJECTS_PENDING_MOST};
+use crate::limits::{OBJECTS_IN_MEMORY, OBJECTS_PENDING, OBJECTS_PENDING_MAX};
 use crate::objects::Entry;
 use crate::objects::store::{Batch, Meta, Store};
 use std::io;
 use std::sync::atomic::{Ordering::Relaxed, Ordering::SeqCst};
 
 impl Table {
-    /// Makes everything known so far durable, with `floor` (which never goes back: a lower one changes nothing).
+    /// Makes all changes so far durable, together with the ID high-water mark `floor`. The mark
+    /// never decreases, so a lower value is ignored.
     pub fn commit(&self, floor: ObjectId) -> io::Result<()> {
         crate::faults::step("table-commit")?;
-        self.write(Some(floor))?;
+        self.write_pending(Some(floor))?;
         if self.count.load(Relaxed) > OBJECTS_IN_MEMORY {
-            self.trim();
+            self.evict();
         }
         Ok(())
     }
 
-    /// To be called now and then: keeps what waits in memory small, without waiting for the disk.
-    pub fn tidy(&self) {
-        self.tidy_beyond(OBJECTS_PENDING, 0);
+    /// Limits the pending changes and cached entries, without flushing to disk. Call it
+    /// periodically.
+    pub fn maintain(&self) {
+        self.maintain_with_limits(OBJECTS_PENDING, 0);
     }
 
-    /// Memory stays bounded also when nobody has time for [`Table::tidy`].
-    pub(super) fn make_room_if_short(&self) {
-        let crowded = self.count.load(Relaxed) > self.room.load(Relaxed) + OBJECTS_IN_MEMORY;
-        if crowded || self.waiting.load(Relaxed) > OBJECTS_PENDING_MOST {
-            self.tidy_beyond(OBJECTS_PENDING_MOST, OBJECTS_IN_MEMORY);
+    /// Keeps memory bounded even if [`Table::maintain`] does not run often enough.
+    pub(super) fn enforce_memory_limit(&self) {
+        let over_limit =
+            self.count.load(Relaxed) > self.evict_threshold.load(Relaxed) + OBJECTS_IN_MEMORY;
+        if over_limit || self.pending_count.load(Relaxed) > OBJECTS_PENDING_MAX {
+            self.maintain_with_limits(OBJECTS_PENDING_MAX, OBJECTS_IN_MEMORY);
         }
     }
 
-    pub(super) fn tidy_beyond(&self, pending: usize, slack: usize) {
+    pub(super) fn maintain_with_limits(&self, pending: usize, slack: usize) {
         if self.store.is_none() {
             return;
         }
-        if self.waiting.load(Relaxed) > pending
-            && let Err(why) = self.write(None)
+        if self.pending_count.load(Relaxed) > pending
+            && let Err(err) = self.write_pending(None)
         {
-            tracing::warn!(%why, "the table of objects cannot be written");
+            tracing::warn!(%err, "failed to write the object table");
         }
-        if self.count.load(Relaxed) > self.room.load(Relaxed) + slack {
-            self.trim();
+        if self.count.load(Relaxed) > self.evict_threshold.load(Relaxed) + slack {
+            self.evict();
         }
     }
 
@@ -54,59 +58,61 @@ impl Table {
         }
     }
 
-    /// Writes what waits; durably, with a floor.
-    pub(super) fn write(&self, floor: Option<ObjectId>) -> io::Result<()> {
+    /// Writes the pending changes. If `floor` is given, it is stored too and the write is durable.
+    pub(super) fn write_pending(&self, floor: Option<ObjectId>) -> io::Result<()> {
         let Some(store) = &self.store else {
             return Ok(());
         };
-        let _writer = self.writer.lock();
+        let _writer = self.write_lock.lock();
         if let Some(floor) = floor {
-            self.reserve(ObjectId(floor.0 + 1));
+            self.reserve_ids_below(ObjectId(floor.0 + 1));
         }
         let mut meta = self.meta();
         meta.floor = meta.floor.max(floor.unwrap_or(meta.floor));
         let changes = {
             let mut changes = self.changes.lock();
             meta.next = ObjectId(self.next.load(Relaxed));
-            self.waiting.store(0, Relaxed);
-            changes.begin()
+            self.pending_count.store(0, Relaxed);
+            changes.begin_write()
         };
-        let (mut gone, mut put) = (Vec::new(), Vec::new());
+        let (mut removed, mut put) = (Vec::new(), Vec::new());
         for (id, change) in changes {
             match self.entries(id).read().get(&id.0) {
-                _ if change == EntryChange::Gone => gone.push(id),
-                Some(entry) if entry.lasts() => put.push((id, entry.clone())),
-                Some(_) => gone.push(id),
-                // It went meanwhile, and that waits.
+                _ if change == EntryChange::Removed => removed.push(id),
+                Some(entry) if entry.is_persistent() => put.push((id, entry.clone())),
+                Some(_) => removed.push(id),
+                // The entry was removed concurrently, and that removal is pending.
                 None => {}
             }
         }
         match store.write(&Batch {
-            gone: &gone,
+            removed: &removed,
             put: &put,
             meta,
             durable: floor.is_some(),
         }) {
             Ok(replaced) => {
-                self.changes.lock().done();
+                self.changes.lock().finish_write();
                 self.floor.store(meta.floor.0, SeqCst);
-                self.stored.store(store.len().unwrap_or(0) as i64, Relaxed);
+                self.stored_count
+                    .store(store.len().unwrap_or(0) as i64, Relaxed);
                 self.drop_replaced(&replaced);
                 Ok(())
             }
-            Err(why) => {
-                self.recover(store, &why);
-                Err(why)
+            Err(err) => {
+                self.recover_from_write_error(store, &err);
+                Err(err)
             }
         }
     }
 
-    /// Something else has the inode number of these objects: a crash had lost that they were removed.
+    /// Drops objects whose inode numbers were reused. They had been deleted, but a crash lost the
+    /// record.
     pub(super) fn drop_replaced(&self, replaced: &[ObjectId]) {
         for id in replaced {
             let changes = self.changes.lock();
             let mut shard = self.entries(*id).write();
-            if !changes.touches(*id) && shard.get(&id.0).is_some_and(Entry::lasts) {
+            if !changes.has_change(*id) && shard.get(&id.0).is_some_and(Entry::is_persistent) {
                 shard.remove(&id.0);
                 self.count.fetch_sub(1, Relaxed);
             }
@@ -114,63 +120,64 @@ impl Table {
         }
     }
 
-    /// After a failure the database has to be opened again, and holds what was durable last: everything in memory
-    /// is written once more.
-    pub(super) fn recover(&self, store: &Store, why: &io::Error) {
+    /// Reopens the database after a failed write. It then contains only the last durable state, so
+    /// every entry in memory is queued to be written again.
+    pub(super) fn recover_from_write_error(&self, store: &Store, err: &io::Error) {
         let meta = store.reopen();
         let mut changes = self.changes.lock();
-        changes.put_back();
-        for (number, shard) in self.entries.iter().enumerate() {
-            self.versions[number].fetch_add(1, SeqCst);
+        changes.requeue_failed_write();
+        for (shard_index, shard) in self.entries.iter().enumerate() {
+            self.versions[shard_index].fetch_add(1, SeqCst);
             for (id, _) in shard
                 .read()
                 .iter()
-                .filter(|(id, entry)| **id != ObjectId::ROOT.0 && entry.lasts())
+                .filter(|(id, entry)| **id != ObjectId::ROOT.0 && entry.is_persistent())
             {
-                changes.note(ObjectId(*id), EntryChange::Put);
+                changes.record(ObjectId(*id), EntryChange::Put);
             }
         }
         match meta {
             Ok(meta) => {
                 self.floor.fetch_min(meta.floor.0, SeqCst);
-                self.reserve(meta.next);
+                self.reserve_ids_below(meta.next);
             }
-            Err(again) => {
-                tracing::error!(%why, %again, "the table of objects is lost until it can be opened again")
+            Err(reopen_err) => {
+                tracing::error!(%err, %reopen_err, "failed to reopen the object table; it is unavailable until a later attempt succeeds")
             }
         }
     }
 
-    /// Lets go of entries that are on disk and that nobody needs now, until there is room.
-    pub(super) fn trim(&self) {
-        self.trim_to(OBJECTS_IN_MEMORY / 4 * 3);
+    /// Evicts unused entries that are on disk, until at most three quarters of `OBJECTS_IN_MEMORY`
+    /// remain.
+    pub(super) fn evict(&self) {
+        self.evict_to(OBJECTS_IN_MEMORY / 4 * 3);
     }
 
-    pub(super) fn trim_to(&self, most: usize) {
+    pub(super) fn evict_to(&self, max_entries: usize) {
         if self.store.is_none() {
             return;
         }
-        for number in 0..SHARDS {
-            if self.count.load(Relaxed) <= most {
+        for shard_index in 0..SHARDS {
+            if self.count.load(Relaxed) <= max_entries {
                 break;
             }
             let mut dropped = Vec::new();
             {
                 let changes = self.changes.lock();
-                let mut told = self.told.lock();
-                let mut shard = self.entries[number].write();
-                self.trims.fetch_add(1, SeqCst);
+                let mut evicted_epochs = self.evicted_epochs.lock();
+                let mut shard = self.entries[shard_index].write();
+                self.evictions.fetch_add(1, SeqCst);
                 shard.retain(|id, entry| {
                     let id = ObjectId(*id);
-                    let stays = id == ObjectId::ROOT
+                    let retain = id == ObjectId::ROOT
                         || entry.lookups > 0
-                        || !entry.lasts()
-                        || changes.touches(id);
-                    if !stays {
-                        told.keep(id, (entry.names_epoch, entry.content_epoch));
+                        || !entry.is_persistent()
+                        || changes.has_change(id);
+                    if !retain {
+                        evicted_epochs.save(id, (entry.names_epoch, entry.content_epoch));
                         dropped.push((entry.inode, id));
                     }
-                    stays
+                    retain
                 });
                 if shard.capacity() > 2 * shard.len() {
                     shard.shrink_to_fit();
@@ -181,52 +188,54 @@ impl Table {
                 self.forget_inode(inode, id);
             }
         }
-        // What the kernel holds stays: another look is worth while when much has come since.
-        self.room.store(
+        // Entries that the kernel references cannot be evicted, so try again only after substantial
+        // growth.
+        self.evict_threshold.store(
             OBJECTS_IN_MEMORY.max(self.count.load(Relaxed) + OBJECTS_IN_MEMORY / 4),
             Relaxed,
         );
     }
 
-    /// Forgets all objects above `floor`: they are not those that the peer means by these ids. Nobody may use
-    /// the table meanwhile. Durable with the next [`Table::commit`].
-    pub fn forget_above(&self, floor: ObjectId) -> io::Result<()> {
-        let _writer = self.writer.lock();
+    /// Removes all objects above `floor`, because the peer uses those IDs for different objects.
+    /// The table must not be used concurrently. This becomes durable with the next
+    /// [`Table::commit`].
+    pub fn remove_above(&self, floor: ObjectId) -> io::Result<()> {
+        let _writer = self.write_lock.lock();
         if let Some(store) = &self.store {
-            store.forget_above(floor)?;
-            self.stored.store(store.len()? as i64, Relaxed);
+            store.remove_above(floor)?;
+            self.stored_count.store(store.len()? as i64, Relaxed);
         }
-        self.drop_all(|id| id.0 > floor.0);
+        self.drop_matching(|id| id.0 > floor.0);
         Ok(())
     }
 
-    /// Forgets everything but the root, and the floor. Nobody may use the table meanwhile. Durable with the next
-    /// [`Table::commit`].
+    /// Removes all objects except the root, and resets the ID high-water mark. The table must not
+    /// be used concurrently. This becomes durable with the next [`Table::commit`].
     pub fn clear(&self) -> io::Result<()> {
-        let _writer = self.writer.lock();
+        let _writer = self.write_lock.lock();
         self.floor.store(0, SeqCst);
         if let Some(store) = &self.store {
             store.clear(&self.meta())?;
-            self.stored.store(0, Relaxed);
+            self.stored_count.store(0, Relaxed);
         }
-        self.drop_all(|id| id != ObjectId::ROOT);
+        self.drop_matching(|id| id != ObjectId::ROOT);
         Ok(())
     }
 
-    fn drop_all(&self, dropped: impl Fn(ObjectId) -> bool) {
+    fn drop_matching(&self, should_drop: impl Fn(ObjectId) -> bool) {
         let mut changes = self.changes.lock();
-        changes.forget(&dropped);
-        *self.told.lock() = SessionBits::default();
+        changes.discard_pending(&should_drop);
+        *self.evicted_epochs.lock() = EvictedEpochs::default();
         for (shard, version) in self.entries.iter().zip(&self.versions) {
             version.fetch_add(1, SeqCst);
             let mut shard = shard.write();
             let before = shard.len();
-            shard.retain(|id, _| !dropped(ObjectId(*id)));
+            shard.retain(|id, _| !should_drop(ObjectId(*id)));
             self.count.fetch_sub(before - shard.len(), Relaxed);
         }
         drop(changes);
         for inodes in &self.inodes {
-            inodes.lock().retain(|_, id| !dropped(ObjectId(*id)));
+            inodes.lock().retain(|_, id| !should_drop(ObjectId(*id)));
         }
     }
 }

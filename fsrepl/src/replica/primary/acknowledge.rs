@@ -5,10 +5,10 @@
 //! down, and this thread first reads what has already arrived, which may name the cause.
 
 use super::Primary;
-use crate::apply::Done;
+use crate::apply::Completion;
 use crate::id::Seq;
 use crate::op::{self, kind};
-use crate::replica::mode::{Reason, Stop};
+use crate::replica::mode::{ReadError, Reason};
 use crate::transport::{Link, Receiver, SendQueue};
 use crate::wire::FrameReader;
 use std::io::ErrorKind;
@@ -18,18 +18,22 @@ use std::sync::atomic::Ordering::SeqCst;
 impl Primary {
     /// Processes acknowledgements until the connection closes, and then reports the loss.
     pub(super) fn read_acks(&self, queue: &Arc<SendQueue>, mut reader: FrameReader<Receiver>) {
-        let stop = loop {
-            if let Err(stop) = self.read_ack_batch(queue.link(), &mut reader) {
-                break stop;
+        let read_error = loop {
+            if let Err(read_error) = self.read_ack_batch(queue.link(), &mut reader) {
+                break read_error;
             }
         };
-        self.hang_up(queue, self.disconnect_reason(queue, stop));
+        self.close_connection(queue, self.disconnect_reason(queue, read_error));
     }
 
     /// Receives once, and completes the requests that the received frames acknowledge.
-    fn read_ack_batch(&self, link: &Link, reader: &mut FrameReader<Receiver>) -> Result<(), Stop> {
+    fn read_ack_batch(
+        &self,
+        link: &Link,
+        reader: &mut FrameReader<Receiver>,
+    ) -> Result<(), ReadError> {
         reader.fill()?;
-        self.heard.store(self.clock(), SeqCst);
+        self.last_received.store(self.now_micros(), SeqCst);
         let mut completed = Vec::new();
         let result = self.process_frames(link, reader, &mut completed);
         // Also after an invalid frame: these requests are no longer tracked anywhere else.
@@ -44,44 +48,50 @@ impl Primary {
         &self,
         link: &Link,
         reader: &mut FrameReader<Receiver>,
-        completed: &mut Vec<Done>,
-    ) -> Result<(), Stop> {
+        completed: &mut Vec<Completion>,
+    ) -> Result<(), ReadError> {
         while let Some(frame) = reader.next()? {
             let applied = frame.header.seq.get();
             match frame.header.kind {
-                kind::ACK if applied > self.counters.given.load(SeqCst) => {
+                kind::ACK if applied > self.counters.last_seq.load(SeqCst) => {
                     let reason = format!("operation {applied} was acknowledged but never sent");
-                    return Err(Stop::Garbled(reason));
+                    return Err(ReadError::Protocol(reason));
                 }
                 kind::ACK => {
                     let (stable, _) = frame.body.as_chunks();
                     let stable = stable.iter().copied().map(Seq::from_le_bytes);
                     self.acked.fetch_max(applied, SeqCst);
-                    self.write_order.arrived(applied);
+                    self.write_order.record_delivered(applied);
                     self.in_flight
                         .lock()
                         .acknowledge(applied, stable, completed);
-                    if frame.header.aux.get() == op::UNHEARD {
-                        let stalled = link.flow().filter(|flow| flow.on_way && flow.repeated > 0);
+                    if frame.header.aux.get() == op::NOTHING_RECEIVED {
+                        let stalled = link
+                            .send_stats()
+                            .filter(|flow| flow.has_unacked && flow.retransmits > 0);
                         self.mtu_stall_at
-                            .store(stalled.map_or(0, |flow| flow.arrived + 1), SeqCst);
+                            .store(stalled.map_or(0, |flow| flow.bytes_acked + 1), SeqCst);
                     }
                 }
                 kind::FAILED => {
-                    let failed: op::Failed = op::decode(frame.body).map_err(Stop::Garbled)?;
+                    let failed: op::Failed = op::decode(frame.body).map_err(ReadError::Protocol)?;
                     self.counters.secondary_failures.fetch_add(1, SeqCst);
-                    return Err(Stop::Told(failed.reason));
+                    return Err(ReadError::PeerFailed(failed.reason));
                 }
-                other => return Err(Stop::Garbled(format!("unexpected frame of kind {other}"))),
+                other => {
+                    return Err(ReadError::Protocol(format!(
+                        "unexpected frame of kind {other}"
+                    )));
+                }
             }
         }
         Ok(())
     }
 
     /// Selects the most specific explanation for the end of the connection.
-    fn disconnect_reason(&self, queue: &SendQueue, stop: Stop) -> Reason {
-        if !matches!(stop, Stop::Wire(_)) {
-            return stop.words();
+    fn disconnect_reason(&self, queue: &SendQueue, read_error: ReadError) -> Reason {
+        if !matches!(read_error, ReadError::Wire(_)) {
+            return read_error.into_reason();
         }
         let send_error = queue.take_error().filter(|err| {
             !matches!(
@@ -91,9 +101,9 @@ impl Primary {
         });
         let reason = match send_error {
             Some(err) => (format!("sending failed: {err}"), "connection_lost"),
-            None => stop.words(),
+            None => read_error.into_reason(),
         };
-        self.explain(queue.link(), reason)
+        self.refine_reason(queue.link(), reason)
     }
 
     /// Waits until the secondary has applied `seq`. Returns false if the connection closes first.

@@ -1,8 +1,8 @@
-//! Attributes of one object, made those of the primary.
+//! Applies the primary's attributes to an object during a resync.
 
-use super::{Target, nonsense};
-use crate::apply::remote::{ApplyError, Incoming, told};
-use crate::apply::{own, xattr_names};
+use super::{ResyncTarget, decode_body};
+use crate::apply::remote::{ApplyError, Incoming, with_context};
+use crate::apply::{update_owner_and_mode, xattr_names};
 use crate::id::ObjectId;
 use crate::objects::{Kind, Objects, OpenObject, flags, mtime, set_mtime};
 use crate::op::SyncMeta;
@@ -11,94 +11,104 @@ use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
 use std::ffi::{CStr, CString};
 
-impl Target {
-    /// SYNC_META: attributes and extended attributes as they are on the primary.
-    pub fn meta(&self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
-        let meta: SyncMeta = nonsense(op.body)?;
-        let _held = objects.locks.one(op.object);
-        self.unlock(objects, op.object)?;
-        let live = told("resync", objects.live(op.object))?;
-        told("keep", objects.before_attributes(&*live))?;
-        let mut stat = told(
+impl ResyncTarget {
+    /// Handles SYNC_META: sets the attributes and extended attributes to the primary's values.
+    pub fn apply_attributes(&self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+        let meta: SyncMeta = decode_body(op.body)?;
+        let _guard = objects.locks.lock_one(op.object);
+        self.clear_locking_flags(objects, op.object)?;
+        let object = with_context("resync", objects.get_or_open(op.object))?;
+        with_context("pre-resync snapshot", objects.before_attributes(&*object))?;
+        let mut stat = with_context(
             "resync",
-            rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH),
+            rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
         )?;
-        // What the primary sent of the content ends in another time each.
-        let mut stamped = false;
+        // Truncating changes the modification time, which must then be set again.
+        let mut was_truncated = false;
         if let Some(size) = meta.size.filter(|size| *size != stat.st_size as u64) {
-            let fd = told("truncate", live.for_writing())?;
-            told(
-                "keep",
-                objects.before_size(&*live, stat.st_size as u64, size),
+            let fd = with_context("truncate", object.writable_fd())?;
+            with_context(
+                "pre-resync snapshot",
+                objects.before_size(&*object, stat.st_size as u64, size),
             )?;
-            told("resync", crate::faults::step("apply-truncate"))?;
-            told("truncate", rustix::fs::ftruncate(fd, size))?;
-            stamped = true;
+            with_context("resync", crate::faults::step("apply-truncate"))?;
+            with_context("truncate", rustix::fs::ftruncate(fd, size))?;
+            was_truncated = true;
         }
-        let owned = told(
+        let owner_changed = with_context(
             "resync",
-            own(live.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
+            update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
         )?;
-        if set_xattrs(&live, &meta)? || owned {
-            // An ACL changes the mode and a set-id bit may have gone with the owner: the primary's mode is last.
-            stat = told(
+        if set_xattrs(&object, &meta)? || owner_changed {
+            // Setting an ACL changes the mode, and changing the owner may clear a set-ID bit, so
+            // the primary's mode is applied last.
+            stat = with_context(
                 "resync",
-                rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH),
+                rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
             )?;
-            told(
+            with_context(
                 "resync",
-                own(live.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
+                update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
             )?;
         }
-        // At once, not lazily: most of what a resync brings is not touched again soon.
+        // Write the time immediately instead of lazily: most resynchronised objects are not
+        // modified again soon.
         objects.times.take(op.object);
-        if stamped || mtime(&stat) != op.mtime {
-            told("utimens", set_mtime(live.as_fd(), op.mtime))?;
+        if was_truncated || mtime(&stat) != op.mtime {
+            with_context("utimens", set_mtime(object.as_fd(), op.mtime))?;
         }
-        if let Some(wanted) = meta
+        if let Some(expected) = meta
             .flags
-            .filter(|_| matches!(live.kind, Kind::File | Kind::Directory))
-            && flags::set(&live, wanted)
+            .filter(|_| matches!(object.kind, Kind::File | Kind::Directory))
+            && flags::set(&object, expected)
         {
             objects.close(op.object);
         }
-        self.unlocked.lock().remove(&op.object.0);
-        if live.kind != Kind::Directory {
-            self.owed.lock().settle(op.object);
+        self.cleared_flags.lock().remove(&op.object.0);
+        if object.kind != Kind::Directory {
+            self.pending.lock().resolve(op.object);
         }
         Ok(())
     }
 
-    /// What is immutable or append-only cannot be healed: its flags come back with its attributes.
-    pub(super) fn unlock(&self, objects: &Objects, id: ObjectId) -> Result<(), ApplyError> {
-        let kind = objects.table.look(id, |entry| entry.kind);
+    /// Clears the immutable and append-only flags, which would block the resync. The flags are
+    /// restored with the object's attributes.
+    pub(super) fn clear_locking_flags(
+        &self,
+        objects: &Objects,
+        id: ObjectId,
+    ) -> Result<(), ApplyError> {
+        let kind = objects.table.with_entry(id, |entry| entry.kind);
         if !matches!(kind, Some(Kind::File | Kind::Directory)) {
             return Ok(());
         }
-        let live = told("resync", objects.live(id))?;
-        let present = flags::get(&live).unwrap_or(0);
-        if present & flags::LOCKING == 0 {
+        let object = with_context("resync", objects.get_or_open(id))?;
+        let current = flags::get(&object).unwrap_or(0);
+        if current & flags::LOCKING == 0 {
             return Ok(());
         }
-        told("keep", objects.before_attributes(&*live))?;
-        // Durably before: whoever finds this half done must get the attributes again.
-        self.remember(std::iter::once((id, Kind::Special)))?;
-        if flags::set(&live, present & !flags::LOCKING) {
+        with_context("pre-resync snapshot", objects.before_attributes(&*object))?;
+        // Mark the object durably first, so that its attributes are resent after an interruption.
+        self.mark_dirty(std::iter::once((id, Kind::Special)))?;
+        if flags::set(&object, current & !flags::LOCKING) {
             objects.close(id);
-            self.unlocked.lock().entry(id.0).or_insert(present);
+            self.cleared_flags.lock().entry(id.0).or_insert(current);
         }
         Ok(())
     }
 
-    /// The primary did not send the attributes of what was unlocked for an operation of the application: they were right.
-    pub(super) fn lock_again(&self, objects: &Objects) -> Result<(), ApplyError> {
-        for (id, present) in std::mem::take(&mut *self.unlocked.lock()) {
+    /// Restores the flags that were cleared for a live operation. The primary did not send the
+    /// attributes of these objects, so the original flags were correct.
+    pub(super) fn restore_locking_flags(&self, objects: &Objects) -> Result<(), ApplyError> {
+        for (id, current) in std::mem::take(&mut *self.cleared_flags.lock()) {
             let id = ObjectId(id);
-            let _held = objects.locks.one(id);
-            let Ok(live) = objects.live(id) else { continue };
-            // Such an object takes no times any more.
-            told("resync", objects.write_time_locked(id))?;
-            if flags::set(&live, present) {
+            let _guard = objects.locks.lock_one(id);
+            let Ok(object) = objects.get_or_open(id) else {
+                continue;
+            };
+            // Write the pending time first, because these flags prevent setting it.
+            with_context("resync", objects.write_mtime_locked(id))?;
+            if flags::set(&object, current) {
                 objects.close(id);
             }
         }
@@ -106,32 +116,34 @@ impl Target {
     }
 }
 
-/// True if something was changed.
-fn set_xattrs(live: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError> {
+/// Makes the extended attributes equal to the primary's. Returns true if any changed.
+fn set_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError> {
     let mut changed = false;
-    for name in told("xattr", xattr_names(live.as_fd()))? {
+    for name in with_context("xattr", xattr_names(object.as_fd()))? {
         if !meta
             .xattrs
             .iter()
-            .any(|(wanted, _)| wanted[..] == *name.to_bytes())
+            .any(|(expected, _)| expected[..] == *name.to_bytes())
         {
-            told("xattr", sys::remove_xattr(live.as_fd(), &name))?;
+            with_context("xattr", sys::remove_xattr(object.as_fd(), &name))?;
             changed = true;
         }
     }
     for (name, value) in &meta.xattrs {
-        let name = CString::new(&name[..])
-            .map_err(|_| ApplyError::Nonsense("an attribute name with a NUL".into()))?;
-        if !has(live, &name, value) {
-            told("xattr", sys::set_xattr(live.as_fd(), &name, value, 0))?;
+        let name = CString::new(&name[..]).map_err(|_| {
+            ApplyError::ProtocolError("extended attribute name contains a NUL byte".into())
+        })?;
+        if !has_xattr_value(object, &name, value) {
+            with_context("xattr", sys::set_xattr(object.as_fd(), &name, value, 0))?;
             changed = true;
         }
     }
     Ok(changed)
 }
 
-/// Whether the attribute has this value already.
-fn has(live: &OpenObject, name: &CStr, value: &[u8]) -> bool {
-    let mut present = vec![0; value.len() + 1];
-    sys::get_xattr(live.as_fd(), name, &mut present).is_ok_and(|length| present[..length] == *value)
+/// Returns true if the extended attribute already has this value.
+fn has_xattr_value(object: &OpenObject, name: &CStr, value: &[u8]) -> bool {
+    let mut current = vec![0; value.len() + 1];
+    sys::get_xattr(object.as_fd(), name, &mut current)
+        .is_ok_and(|length| current[..length] == *value)
 }

@@ -1,25 +1,27 @@
-//! Operations of the application while a resync runs.
+//! Applies the application's operations on the secondary during a resync.
 //!
-//! The primary sends what concerns objects that it takes for known here. It may be wrong for a moment: an
-//! object that had to be made anew is empty until the primary has heard of that. So an operation that does
-//! not fit is no end of the session, as it is in a mirror: what it names is in doubt, durably, and is sent
-//! again from the beginning. The primary ends the session when it hears of the same object again and again.
+//! The primary sends operations on objects that it considers in sync. That can be briefly wrong: an
+//! object that had to be recreated is empty until the primary learns of it. An operation that does
+//! not match the local tree therefore does not close the session, as it would in a mirror. Instead,
+//! its objects are durably marked as suspect and are sent again from the beginning. The primary
+//! closes the session if the same object is reported repeatedly.
 
-use super::{Target, look, nonsense, owner};
-use crate::apply::remote::{ApplyError, Incoming, Touched, apply, name_in, told};
+use super::{ResyncTarget, decode_body, id_of_entry, stat_entry};
+use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply, validate_name_in, with_context};
 use crate::id::ObjectId;
-use crate::objects::trees::open_plain;
+use crate::objects::trees::open_file_or_dir;
 use crate::objects::{Kind, Objects, flags};
 use crate::op::{Create, Name, Rename, kind};
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
-/// Errors that say that this tree is not the one the operation was made for.
-pub(crate) fn differs(error: &ApplyError) -> bool {
-    let other_tree = |why: Errno| {
+/// Returns true if `error` shows that the local tree differs from the one on which the operation
+/// ran.
+pub(crate) fn is_tree_mismatch(error: &ApplyError) -> bool {
+    let is_mismatch = |err: Errno| {
         matches!(
-            why,
+            err,
             Errno::NOENT
                 | Errno::STALE
                 | Errno::EXIST
@@ -31,161 +33,179 @@ pub(crate) fn differs(error: &ApplyError) -> bool {
                 | Errno::NODATA
         )
     };
-    matches!(error, ApplyError::System { why, .. } if other_tree(*why))
+    matches!(error, ApplyError::System { err, .. } if is_mismatch(*err))
 }
 
-impl Target {
-    /// Applies one frame of an operation of the application, or of the content that the resync sends.
-    pub fn live(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-        let concerned = match op.kind {
-            kind::CREATE => vec![nonsense::<Create>(op.body)?.parent],
-            kind::LINK | kind::UNLINK => vec![nonsense::<Name>(op.body)?.parent],
+impl ResyncTarget {
+    /// Applies one frame of an application operation or of resync content.
+    pub fn apply_live(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<FlushSet, ApplyError> {
+        let affected = match op.kind {
+            kind::CREATE => vec![decode_body::<Create>(op.body)?.parent],
+            kind::LINK | kind::UNLINK => vec![decode_body::<Name>(op.body)?.parent],
             kind::RENAME => {
-                let rename: Rename = nonsense(op.body)?;
+                let rename: Rename = decode_body(op.body)?;
                 vec![rename.from.parent, rename.to.parent]
             }
             _ => vec![op.object],
         };
-        let mut touched = Touched::Nothing;
-        self.while_room(objects, op, |target| {
-            target.in_known(objects, &concerned, |target| {
-                touched = target.attempt(objects, op)?;
+        let mut touched = FlushSet::Nothing;
+        self.defer_no_space_error(objects, op, |target| {
+            target.tolerate_mismatch(objects, &affected, |target| {
+                touched = target.try_apply(objects, op)?;
                 Ok(())
             })
         })?;
         Ok(touched)
     }
 
-    /// Runs `act` on objects that the primary takes for known here.
-    pub(super) fn in_known(
+    /// Runs `operation` on objects that the primary considers in sync. On a mismatch, marks
+    /// `affected` as suspect instead of failing.
+    pub(super) fn tolerate_mismatch(
         &mut self,
         objects: &Objects,
-        concerned: &[ObjectId],
-        act: impl FnOnce(&mut Target) -> Result<(), ApplyError>,
+        affected: &[ObjectId],
+        operation: impl FnOnce(&mut ResyncTarget) -> Result<(), ApplyError>,
     ) -> Result<(), ApplyError> {
-        let Err(error) = act(self) else { return Ok(()) };
-        if !differs(&error) {
+        let Err(error) = operation(self) else {
+            return Ok(());
+        };
+        if !is_tree_mismatch(&error) {
             return Err(error);
         }
         self.mismatches += 1;
         #[cfg(test)]
-        eprintln!("misfit: {concerned:?}: {error}");
-        tracing::debug!(?concerned, %error, "an operation does not fit what is here: it will be compared");
-        for id in concerned {
-            let kind = objects.table.look(*id, |entry| entry.kind);
+        eprintln!("mismatch: {affected:?}: {error}");
+        tracing::debug!(?affected, %error, "operation does not match the local tree; its objects will be compared");
+        for id in affected {
+            let kind = objects.table.with_entry(*id, |entry| entry.kind);
             let kinds = kind.map_or(vec![Kind::File, Kind::Directory, Kind::Symlink], |kind| {
                 vec![kind]
             });
-            self.remember(kinds.into_iter().map(|kind| (*id, kind)))?;
-            self.owed.lock().doubt(*id);
+            self.mark_dirty(kinds.into_iter().map(|kind| (*id, kind)))?;
+            self.pending.lock().mark_suspect(*id);
         }
         Ok(())
     }
 
-    fn attempt(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
+    fn try_apply(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
         match op.kind {
             kind::WRITE | kind::FALLOCATE | kind::SETATTR => {
                 let at_end = |size: u64| op.offset == size;
-                let live = objects.live(op.object).ok();
-                let appends = live.filter(|live| live.appends());
-                // Such a file writes at its end, whatever the offset.
+                let live = objects.get_or_open(op.object).ok();
+                let appends = live.filter(|live| live.append_only());
+                // An append-only file is written at its end, regardless of the offset.
                 if let Some(live) = appends
                     && !rustix::fs::fstat(&*live).is_ok_and(|stat| at_end(stat.st_size as u64))
                 {
-                    self.unlock(objects, op.object)?;
+                    self.clear_locking_flags(objects, op.object)?;
                 }
                 match apply(objects, op) {
                     Err(ApplyError::System {
-                        why: Errno::PERM, ..
+                        err: Errno::PERM, ..
                     }) => {
-                        self.unlock(objects, op.object)?;
+                        self.clear_locking_flags(objects, op.object)?;
                         apply(objects, op)
                     }
                     other => other,
                 }
             }
             kind::UNLINK => {
-                let outcome = self.unlink(objects, op)?;
-                if objects.table.look(op.object, |_| ()).is_none() {
-                    self.owed.lock().settle(op.object);
+                let outcome = self.apply_unlink(objects, op)?;
+                if objects.table.with_entry(op.object, |_| ()).is_none() {
+                    self.pending.lock().resolve(op.object);
                 }
                 Ok(outcome)
             }
             kind::CREATE => match apply(objects, op) {
                 Err(ApplyError::System {
-                    why: Errno::PERM, ..
+                    err: Errno::PERM, ..
                 }) => {
-                    self.unlock(objects, nonsense::<Create>(op.body)?.parent)?;
+                    self.clear_locking_flags(objects, decode_body::<Create>(op.body)?.parent)?;
                     apply(objects, op)
                 }
                 other => other,
             },
-            kind::RENAME => self.rename(objects, op),
+            kind::RENAME => self.apply_rename(objects, op),
             kind::FLAGS => {
                 let outcome = apply(objects, op)?;
-                self.unlocked.lock().remove(&op.object.0);
+                self.cleared_flags.lock().remove(&op.object.0);
                 Ok(outcome)
             }
             _ => apply(objects, op),
         }
     }
 
-    /// A directory may hold what the primary's does not: then it is put aside. And what goes may be immutable here
-    /// whose attributes have not been sent: left in its place it would be in the way of what the application makes
-    /// there next, and everything in that would be missing here.
-    fn unlink(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
+    /// Applies UNLINK. A directory that still has surplus entries is parked instead.
+    ///
+    /// The entry may be immutable on this node because its attributes have not been sent yet. It
+    /// must be removed anyway: otherwise it would block whatever the application creates there
+    /// next, and everything below that would be missing.
+    fn apply_unlink(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<FlushSet, ApplyError> {
         let mut outcome = apply(objects, op);
         if matches!(
             outcome,
             Err(ApplyError::System {
-                why: Errno::PERM,
+                err: Errno::PERM,
                 ..
             })
         ) {
-            self.unlock_names(objects, &[&nonsense(op.body)?])?;
+            self.unlock_names(objects, &[&decode_body(op.body)?])?;
             outcome = apply(objects, op);
         }
         match outcome {
-            Err(error) if is_full(&error) => {
-                self.park_directory(objects, &nonsense(op.body)?)?;
-                Ok(Touched::Nothing)
+            Err(error) if is_not_empty_error(&error) => {
+                self.park_directory(objects, &decode_body(op.body)?)?;
+                Ok(FlushSet::Nothing)
             }
             other => other,
         }
     }
 
-    fn rename(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<Touched, ApplyError> {
-        let Rename { from, to, .. } = nonsense(op.body)?;
-        let doubted = [from.parent, to.parent]
+    fn apply_rename(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<FlushSet, ApplyError> {
+        let Rename { from, to, .. } = decode_body(op.body)?;
+        let is_suspect = [from.parent, to.parent]
             .iter()
-            .any(|dir| self.owed.lock().doubts(*dir));
-        if doubted {
-            // Something else may have the name there: moved, it would pass for what the primary moved.
+            .any(|dir| self.pending.lock().is_suspect(*dir));
+        if is_suspect {
+            // The name may refer to a different object on this node. After the rename, that object
+            // would be mistaken for the one that the primary moved.
             return Err(ApplyError::System {
-                what: "rename",
-                why: Errno::STALE,
+                operation: "rename",
+                err: Errno::STALE,
             });
         }
         let mut outcome = apply(objects, op);
         if matches!(
             outcome,
             Err(ApplyError::System {
-                why: Errno::INVAL,
+                err: Errno::INVAL,
                 ..
             })
         ) && op.offset != 0
         {
-            self.park_loose(objects, ObjectId(op.offset))?;
+            self.park_directory_by_id(objects, ObjectId(op.offset))?;
             outcome = apply(objects, op);
         }
         match outcome {
-            Err(error) if is_full(&error) => {
-                let rename: Rename = nonsense(op.body)?;
+            Err(error) if is_not_empty_error(&error) => {
+                let rename: Rename = decode_body(op.body)?;
                 self.park_directory(objects, &rename.to)?;
                 apply(objects, op)
             }
             Err(ApplyError::System {
-                why: Errno::PERM, ..
+                err: Errno::PERM, ..
             }) => {
                 self.unlock_names(objects, &[&from, &to])?;
                 apply(objects, op)
@@ -194,33 +214,40 @@ impl Target {
         }
     }
 
-    /// Something is immutable here that is not on the primary: its flags come with its attributes, or at the end.
+    /// Clears locking flags that are set on this node but not on the primary. The correct flags are
+    /// restored with the object's attributes or at the end of the resync.
     fn unlock_names(&mut self, objects: &Objects, names: &[&Name]) -> Result<(), ApplyError> {
         for name in names {
-            self.unlock(objects, name.parent)?;
-            let dir = told("unlock", objects.live(name.parent))?;
-            let path = name_in(dir.id, &name.name)?;
-            let Some(stat) = look(&*dir, &path)? else {
+            self.clear_locking_flags(objects, name.parent)?;
+            let dir = with_context("unlock", objects.get_or_open(name.parent))?;
+            let path = validate_name_in(dir.id, &name.name)?;
+            let Some(stat) = stat_entry(&*dir, &path)? else {
                 continue;
             };
-            if let Some(id) = owner(objects, dir.as_fd(), &path, stat.st_ino) {
-                self.unlock(objects, id)?;
-            } else if let Some(it) = told("unlock", open_plain(dir.as_fd(), &path))? {
-                told("keep", objects.before_unlocking([it.as_fd()]))?;
-                flags::change(
-                    it.as_fd(),
-                    flags::of(it.as_fd()).unwrap_or(0) & !flags::LOCKING,
+            if let Some(id) = id_of_entry(objects, dir.as_fd(), &path, stat.st_ino) {
+                self.clear_locking_flags(objects, id)?;
+            } else if let Some(object) =
+                with_context("unlock", open_file_or_dir(dir.as_fd(), &path))?
+            {
+                with_context(
+                    "pre-resync snapshot",
+                    objects.before_unlocking([object.as_fd()]),
+                )?;
+                flags::set_fd(
+                    object.as_fd(),
+                    flags::get_fd(object.as_fd()).unwrap_or(0) & !flags::LOCKING,
                 );
             }
         }
         Ok(())
     }
 
-    /// Makes room for UNLINK or RENAME of a directory whose surplus has not been compared yet.
+    /// Parks a directory whose surplus entries have not been compared yet, so that an UNLINK or
+    /// RENAME can succeed.
     fn park_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
-        let dir = told("park", objects.live(name.parent))?;
-        let path = name_in(dir.id, &name.name)?;
-        let stat = told(
+        let dir = with_context("park", objects.get_or_open(name.parent))?;
+        let path = validate_name_in(dir.id, &name.name)?;
+        let stat = with_context(
             "park",
             rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
         )?;
@@ -230,11 +257,11 @@ impl Target {
     }
 }
 
-fn is_full(error: &ApplyError) -> bool {
+fn is_not_empty_error(error: &ApplyError) -> bool {
     matches!(
         error,
         ApplyError::System {
-            why: Errno::NOTEMPTY | Errno::EXIST,
+            err: Errno::NOTEMPTY | Errno::EXIST,
             ..
         }
     )

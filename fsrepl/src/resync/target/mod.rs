@@ -1,24 +1,30 @@
-//! The secondary's side of a resync: park → place → purge. Objects that are in the wrong place are parked in
-//! the hidden directory, placed where the primary has them, and what nobody claimed is purged at the end.
+//! The secondary's side of a resync: park → place → purge. Objects at the wrong path are *parked*
+//! in the metadata directory and later *placed* where the primary has them. Objects that are still
+//! parked at the end are *purged*.
 //!
-//! Objects are known by their ids: what the table has is moved, never made again. What had to be made, and what was
-//! only found under the right name, is owed: the primary is told and sends its names or content.
+//! Objects are identified by ID: an object in the table is moved, never recreated. An object that
+//! had to be created, or that was matched only by name, is *pending*: it is reported to the
+//! primary, which then sends its entries or content.
 
 mod attrs;
+mod disk_full;
 mod live;
 mod pending;
-mod room;
 
-pub(crate) use live::differs;
+pub(crate) use live::is_tree_mismatch;
 pub use pending::PendingObjects;
 
-use crate::activity_log::{ActivityLog, Aspect, MarkKey};
-use crate::apply::remote::{ApplyError, Incoming, component, make_new, name_in, told};
-use crate::apply::{Exclude, HIDDEN, read_directory};
+use crate::activity_log::{ActivityLog, Aspect, RegionKey};
+use crate::apply::remote::{
+    ApplyError, Incoming, create_object, validate_component, validate_name_in, with_context,
+};
+use crate::apply::{Exclude, META_DIR, read_directory};
 use crate::faults::point;
 use crate::id::ObjectId;
-use crate::objects::flags::freely;
-use crate::objects::trees::{names_in, open_directory, open_plain, place_of, remove_tree};
+use crate::objects::flags::retry_unlocked;
+use crate::objects::trees::{
+    list_names, open_directory, open_file_or_dir, parent_and_name, remove_tree,
+};
 use crate::objects::{Entry, Kind, Objects, OpenObject, flags, mtime, set_mtime};
 use crate::op::{self, Create, Name, SyncNames, kind};
 use crate::sys::{self, Sys};
@@ -35,58 +41,62 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::thread::JoinHandle;
 
 pub(crate) const PARKED: &CStr = c"parked";
-/// The parking directory that is about to take its place.
-const NEXT: &CStr = c"parking";
+/// The temporary name of a new parking directory, before it replaces the current one.
+const PARKED_TEMP: &CStr = c"parking";
 
-/// State of one resync on the secondary.
-pub struct Target {
-    hidden: OwnedFd,
+/// The state of one resync on the secondary.
+pub struct ResyncTarget {
+    meta_dir: OwnedFd,
     parked: OwnedFd,
-    counter: u64,
-    /// Names of the directory that is being compared, not yet mentioned by the primary.
-    unmentioned: FxHashMap<Vec<u8>, u64>,
+    name_counter: u64,
+    /// The entries of the directory being compared that the primary has not listed yet, with their
+    /// inode numbers.
+    unlisted: FxHashMap<Vec<u8>, u64>,
     exclude: Exclude,
     activity_log: Option<Arc<ActivityLog>>,
-    /// What the primary still has to send.
-    pub owed: Arc<Mutex<PendingObjects>>,
-    /// Operations that did not fit what is here.
+    /// The objects that the primary still has to send.
+    pub pending: Arc<Mutex<PendingObjects>>,
+    /// The number of operations that did not match the local state.
     pub mismatches: u64,
-    purging: Purging,
-    /// SYNC_PURGE has come: no surplus is left to be met.
-    named: bool,
-    /// What found no room before that. The session is lost, and only looks for surplus.
-    no_room: Option<(&'static str, Errno)>,
-    /// Flags that were taken off to act on an object, and are not there again.
-    unlocked: Mutex<FxHashMap<u64, u32>>,
+    purger: Purger,
+    /// True once SYNC_PURGE has arrived. No more surplus entries can be found after that.
+    names_complete: bool,
+    /// The operation that ran out of space before SYNC_PURGE. The session will fail, and until then
+    /// it only parks surplus entries.
+    out_of_space: Option<(&'static str, Errno)>,
+    /// The original inode flags of objects whose immutable or append-only flag was cleared and has
+    /// not been restored yet.
+    cleared_flags: Mutex<FxHashMap<u64, u32>>,
 }
 
-/// Removal of what nobody claimed, beside the stream: the application's operations do not wait for it.
+/// Removes surplus objects in the background, so that the application's operations do not wait for
+/// it.
 #[derive(Default)]
-pub struct Purging {
+pub struct Purger {
     stop: Arc<AtomicBool>,
-    /// Each waits for the one before it.
+    /// The most recent purge thread. Each thread first joins its predecessor.
     thread: Option<JoinHandle<Sys<()>>>,
-    /// Names in the parking directory that are being removed.
-    going: Vec<CString>,
+    /// The entries of the parking directory that are being removed.
+    in_progress: Vec<CString>,
 }
 
-impl Purging {
-    /// Does `work` when what runs has ended.
-    fn behind(
+impl Purger {
+    /// Runs `work` in the background after all earlier work has completed.
+    fn enqueue(
         &mut self,
         work: impl FnOnce(&AtomicBool) -> Sys<()> + Send + 'static,
     ) -> Result<(), ApplyError> {
-        let (stop, before) = (self.stop.clone(), self.thread.take());
-        let both = move || {
-            before.map_or(Ok(()), |before| before.join().unwrap_or(Err(Errno::IO)))?;
+        let (stop, previous) = (self.stop.clone(), self.thread.take());
+        let task = move || {
+            previous.map_or(Ok(()), |previous| previous.join().unwrap_or(Err(Errno::IO)))?;
             work(&stop)
         };
-        let thread = std::thread::Builder::new().name("purge".into()).spawn(both);
-        self.thread = Some(told("purge", thread.map_err(|_| Errno::AGAIN))?);
+        let thread = std::thread::Builder::new().name("purge".into()).spawn(task);
+        self.thread = Some(with_context("purge", thread.map_err(|_| Errno::AGAIN))?);
         Ok(())
     }
 
-    /// Waits for the end.
+    /// Waits until all removals have completed.
     pub fn wait(mut self) -> Sys<()> {
         self.thread
             .take()
@@ -94,8 +104,8 @@ impl Purging {
     }
 }
 
-impl Drop for Purging {
-    /// What is left goes at the end of the next resync.
+impl Drop for Purger {
+    /// Cancels the removal. The remainder is purged at the end of the next resync.
     fn drop(&mut self) {
         self.stop.store(true, Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -104,230 +114,250 @@ impl Drop for Purging {
     }
 }
 
-fn nonsense<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, ApplyError> {
-    op::decode(bytes).map_err(ApplyError::Nonsense)
+fn decode_body<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, ApplyError> {
+    op::decode(bytes).map_err(ApplyError::ProtocolError)
 }
 
 fn parked_name(id: ObjectId) -> CString {
-    CString::new(format!("i{}", id.0)).expect("no NUL in it")
+    CString::new(format!("i{}", id.0)).expect("the name contains no NUL byte")
 }
 
-fn look(dir: impl AsFd, path: &CStr) -> Result<Option<Stat>, ApplyError> {
+fn stat_entry(dir: impl AsFd, path: &CStr) -> Result<Option<Stat>, ApplyError> {
     match rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(stat)),
         Err(Errno::NOENT) => Ok(None),
-        Err(why) => told("resync", Err(why)),
+        Err(err) => with_context("resync", Err(err)),
     }
 }
 
-/// Which object the table takes this name for: inode numbers are used again, handles are not.
-fn owner(objects: &Objects, dir: BorrowedFd<'_>, path: &CStr, inode: u64) -> Option<ObjectId> {
+/// Returns the ID of the object under this name, if the table has one. The file handle is compared
+/// too, because inode numbers are reused and handles are not.
+fn id_of_entry(
+    objects: &Objects,
+    dir: BorrowedFd<'_>,
+    path: &CStr,
+    inode: u64,
+) -> Option<ObjectId> {
     let id = objects.table.by_inode(inode)?;
     let handle = sys::name_to_handle(dir, path).ok()?;
     objects
         .table
-        .look(id, |entry| entry.handle == handle)
+        .with_entry(id, |entry| entry.handle == handle)
         .unwrap_or(false)
         .then_some(id)
 }
 
-impl Target {
-    /// Begins a resync. What an earlier one left parked stays: it may belong somewhere.
+impl ResyncTarget {
+    /// Begins a resync. Objects parked by an earlier resync are retained, because they may still be
+    /// needed.
     pub fn new(
         objects: &Objects,
-        hidden: &OwnedFd,
+        meta_dir: &OwnedFd,
         exclude: Exclude,
         activity_log: Option<Arc<ActivityLog>>,
-    ) -> Sys<Target> {
-        match rustix::fs::mkdirat(hidden, PARKED, Mode::RWXU) {
-            // It broke off between the two renames that make room for another.
+    ) -> Sys<ResyncTarget> {
+        match rustix::fs::mkdirat(meta_dir, PARKED, Mode::RWXU) {
+            // An earlier resync was interrupted between the two renames that replace the parking
+            // directory.
             Ok(()) | Err(Errno::EXIST)
-                if rustix::fs::accessat(hidden, NEXT, Access::EXISTS, AtFlags::empty()).is_ok() =>
+                if rustix::fs::accessat(
+                    meta_dir,
+                    PARKED_TEMP,
+                    Access::EXISTS,
+                    AtFlags::empty(),
+                )
+                .is_ok() =>
             {
-                let parked = open_directory(hidden, PARKED)?;
-                rustix::fs::renameat(hidden, NEXT, parked, c"x0")?;
+                let old_parking_dir = open_directory(meta_dir, PARKED)?;
+                rustix::fs::renameat(meta_dir, PARKED_TEMP, old_parking_dir, c"x0")?;
             }
             Ok(()) | Err(Errno::EXIST) => {}
-            Err(why) => return Err(why),
+            Err(err) => return Err(err),
         }
         objects.has_leftovers.store(false, SeqCst);
-        let hidden = rustix::io::dup(hidden)?;
-        let parked = open_directory(&hidden, PARKED)?;
-        objects.set_outside(&parked)?;
-        let (unmentioned, owed, purging) =
-            (FxHashMap::default(), Arc::default(), Purging::default());
-        let mut target = Target {
-            hidden,
-            parked,
-            counter: 0,
-            unmentioned,
+        let meta_dir = rustix::io::dup(meta_dir)?;
+        let old_parking_dir = open_directory(&meta_dir, PARKED)?;
+        objects.exclude_from_snapshot(&old_parking_dir)?;
+        let (unlisted, pending, purger) = (FxHashMap::default(), Arc::default(), Purger::default());
+        let mut target = ResyncTarget {
+            meta_dir,
+            parked: old_parking_dir,
+            name_counter: 0,
+            unlisted,
             exclude,
             activity_log,
-            owed,
+            pending,
             mismatches: 0,
-            purging,
-            named: false,
-            no_room: None,
-            unlocked: Mutex::default(),
+            purger,
+            names_complete: false,
+            out_of_space: None,
+            cleared_flags: Mutex::default(),
         };
-        let found = names_in(&target.parked)?;
+        let found = list_names(&target.parked)?;
         let numbered = found
             .iter()
             .filter_map(|name| name.to_str().ok()?.strip_prefix('x')?.parse::<u64>().ok());
-        target.counter = numbered.max().unwrap_or(0);
+        target.name_counter = numbered.max().unwrap_or(0);
         for name in found
             .iter()
             .filter(|name| name.to_bytes().first() == Some(&b'i'))
         {
             let inode =
                 rustix::fs::statat(&target.parked, &**name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
-            // Under the number of an object that is another one by now, or none.
-            if owner(objects, target.parked.as_fd(), name, inode)
+            // The ID in the name now belongs to another object or to none.
+            if id_of_entry(objects, target.parked.as_fd(), name, inode)
                 .is_none_or(|id| parked_name(id) != *name)
             {
-                target.set_aside(name)?;
+                target.rename_to_anonymous(name)?;
             }
         }
         Ok(target)
     }
 
-    /// One of the steps of a resync, which are nobody's but its own.
-    pub fn step(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+    /// Applies an operation that occurs only during a resync.
+    pub fn apply_resync_op(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<(), ApplyError> {
         crate::objects::credentials::as_root();
-        self.named |= op.kind == kind::SYNC_PURGE;
-        self.while_room(objects, op, |target| target.take_step(objects, op))
+        self.names_complete |= op.kind == kind::SYNC_PURGE;
+        self.defer_no_space_error(objects, op, |target| target.dispatch(objects, op))
     }
 
-    fn take_step(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+    fn dispatch(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
         match op.kind {
-            // A directory that is not here is in doubt like any other object: the primary sends it again, or knows
-            // by then that it is gone there too.
-            kind::SYNC_NAMES => {
-                self.in_known(objects, &[op.object], |target| target.names(objects, op))
-            }
-            kind::PARK => self.parked(objects, op),
-            kind::PLACE => self.placed(objects, op),
+            // A missing directory is handled like any other unconfirmed object: the primary resends
+            // it, or reports that it has been removed there too.
+            kind::SYNC_NAMES => self.tolerate_mismatch(objects, &[op.object], |target| {
+                target.apply_names(objects, op)
+            }),
+            kind::PARK => self.apply_park(objects, op),
+            kind::PLACE => self.apply_place(objects, op),
             kind::SYNC_PURGE => {
                 point("purge-before");
                 self.purge(objects)?;
                 point("purge-after");
                 Ok(())
             }
-            kind::SYNC_META => {
-                self.in_known(objects, &[op.object], |target| target.meta(objects, op))
-            }
+            kind::SYNC_META => self.tolerate_mismatch(objects, &[op.object], |target| {
+                target.apply_attributes(objects, op)
+            }),
             kind::SYNC_GONE => {
-                self.owed.lock().settle(op.object);
+                self.pending.lock().resolve(op.object);
                 Ok(())
             }
-            other => Err(ApplyError::Nonsense(format!(
-                "{other} is no step of a resync"
+            other => Err(ApplyError::ProtocolError(format!(
+                "{other} is not a resync operation"
             ))),
         }
     }
 
-    /// SYNC_DONE: nothing may be owed, and nothing may be left over. The purge may still run.
-    pub fn done(mut self, objects: &Objects) -> Result<Purging, ApplyError> {
-        self.had_room()?;
+    /// Handles SYNC_DONE. No existing object may still be pending, and all parked objects are
+    /// purged. Returns the purge, which may still be running.
+    pub fn complete(mut self, objects: &Objects) -> Result<Purger, ApplyError> {
+        self.check_deferred_error()?;
         self.purge(objects)?;
-        self.lock_again(objects)?;
-        let left = self.owed.lock().left();
-        if !left.is_empty() {
-            // What was surplus itself is gone with the rest of it.
-            self.purging.thread.take().map_or(Ok(()), |thread| {
-                told("purge", thread.join().unwrap_or(Err(Errno::IO)))
+        self.restore_locking_flags(objects)?;
+        let still_pending = self.pending.lock().remaining();
+        if !still_pending.is_empty() {
+            // A pending object may itself be surplus, so wait until the purge has removed it.
+            self.purger.thread.take().map_or(Ok(()), |thread| {
+                with_context("purge", thread.join().unwrap_or(Err(Errno::IO)))
             })?;
         }
-        let there = |id: &ObjectId| {
+        let exists = |id: &ObjectId| {
             let stat = objects
-                .any_fd(*id)
+                .open_for_metadata(*id)
                 .and_then(|fd| rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH));
             stat.is_ok_and(|stat| stat.st_nlink > 0)
         };
-        if let Some(id) = left.iter().find(|id| there(id)) {
-            return Err(ApplyError::Nonsense(format!(
-                "the resync is said to be over, but {id} was never sent"
+        if let Some(id) = still_pending.iter().find(|id| exists(id)) {
+            return Err(ApplyError::ProtocolError(format!(
+                "the primary completed the resync without sending {id}"
             )));
         }
         if self.mismatches > 0 {
             tracing::info!(
                 operations = self.mismatches,
-                "operations did not fit what was here and were compared instead"
+                "some operations did not match the local state; the affected objects were compared instead"
             );
         }
         objects
             .has_leftovers
             .store(!self.exclude.is_empty(), SeqCst);
-        Ok(std::mem::take(&mut self.purging))
+        Ok(std::mem::take(&mut self.purger))
     }
 
-    /// One part of a directory.
-    fn names(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
-        let part: SyncNames = nonsense(op.body)?;
-        let dir = told("resync", objects.live(op.object))?;
+    /// Applies one batch of a directory's entries (SYNC_NAMES).
+    fn apply_names(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+        let part: SyncNames = decode_body(op.body)?;
+        let dir = with_context("resync", objects.get_or_open(op.object))?;
         if op.flags & op::FIRST != 0 {
             self.begin_directory(objects, op.object, &dir)?;
         }
-        self.before_names(objects, &dir, &part.entries)?;
-        let strangers = part
+        self.save_changing_entries(objects, &dir, &part.entries)?;
+        let unknown_objects = part
             .entries
             .iter()
-            .filter(|(id, _)| objects.table.look(*id, |_| ()).is_none());
-        self.remember(strangers.map(|(id, create)| (*id, Kind::of(create.mode))))?;
+            .filter(|(id, _)| objects.table.with_entry(*id, |_| ()).is_none());
+        self.mark_dirty(unknown_objects.map(|(id, create)| (*id, Kind::from_mode(create.mode))))?;
         for (id, create) in &part.entries {
-            self.unmentioned.remove(&create.name[..]);
-            self.put(objects, &dir, *id, create, 0)?;
+            self.unlisted.remove(&create.name[..]);
+            self.place_object(objects, &dir, *id, create, 0)?;
         }
         if op.flags & op::MORE == 0 {
-            self.park_unmentioned(objects, &dir)?;
-            dir.changed();
+            self.park_unlisted(objects, &dir)?;
+            dir.invalidate_entries();
             objects.times.set(op.object, op.mtime);
-            self.owed.lock().settle(op.object);
+            self.pending.lock().resolve(op.object);
         }
         Ok(())
     }
 
-    /// All names of the directory have come: the others are surplus.
-    fn park_unmentioned(&mut self, objects: &Objects, dir: &OpenObject) -> Result<(), ApplyError> {
+    /// Parks the entries that the primary has not listed, after the last batch of the directory.
+    fn park_unlisted(&mut self, objects: &Objects, dir: &OpenObject) -> Result<(), ApplyError> {
         let surplus: Vec<CString> = self
-            .unmentioned
+            .unlisted
             .keys()
-            .filter_map(|name| component(name).ok())
+            .filter_map(|name| validate_component(name).ok())
             .collect();
-        told(
-            "keep",
+        with_context(
+            "pre-resync snapshot",
             objects.before_names(dir, surplus.iter().map(CString::as_c_str)),
         )?;
-        for (name, _) in std::mem::take(&mut self.unmentioned) {
-            let path = component(&name)?;
-            // It may have been moved meanwhile, as another name's object.
-            if let Some(stat) = look(dir, &path)? {
+        for (name, _) in std::mem::take(&mut self.unlisted) {
+            let path = validate_component(&name)?;
+            // The entry may have been moved in the meantime, when its object was placed under
+            // another name.
+            if let Some(stat) = stat_entry(dir, &path)? {
                 self.park(objects, dir, &path, stat.st_ino)?;
             }
         }
         Ok(())
     }
 
-    /// Names that are not what the table takes them for will change: saved at once, they cost one flush.
-    fn before_names(
+    /// Saves the entries that are about to change in the pre-resync snapshot. Saving them together
+    /// needs only one flush.
+    fn save_changing_entries(
         &self,
         objects: &Objects,
         dir: &OpenObject,
         entries: &[(ObjectId, Create)],
     ) -> Result<(), ApplyError> {
-        if objects.keep().is_none() {
+        if objects.snapshot_writer().is_none() {
             return Ok(());
         }
         let mut changing = Vec::new();
         for (id, create) in entries {
-            let path = name_in(dir.id, &create.name)?;
-            let present = look(dir, &path)?.map(|stat| stat.st_ino);
-            if present.is_none() || objects.table.look(*id, |entry| entry.inode) != present {
+            let path = validate_name_in(dir.id, &create.name)?;
+            let present = stat_entry(dir, &path)?.map(|stat| stat.st_ino);
+            if present.is_none() || objects.table.with_entry(*id, |entry| entry.inode) != present {
                 changing.push(path);
             }
         }
-        told(
-            "keep",
+        with_context(
+            "pre-resync snapshot",
             objects.before_names(dir, changing.iter().map(CString::as_c_str)),
         )
     }
@@ -339,21 +369,21 @@ impl Target {
         dir: &OpenObject,
     ) -> Result<(), ApplyError> {
         if flags::get(dir).unwrap_or(0) & flags::LOCKING != 0 {
-            self.unlock(objects, id)?;
+            self.clear_locking_flags(objects, id)?;
         }
-        let present = told("resync", read_directory(dir))?;
-        self.unmentioned = present
+        let present = with_context("resync", read_directory(dir))?;
+        self.unlisted = present
             .into_iter()
-            .filter(|entry| !(id == ObjectId::ROOT && entry.name == HIDDEN))
+            .filter(|entry| !(id == ObjectId::ROOT && entry.name == META_DIR))
             .filter(|entry| !self.exclude.matches(dir.as_fd(), &entry.name))
             .map(|entry| (entry.name.as_bytes().to_vec(), entry.inode))
             .collect();
         Ok(())
     }
 
-    /// Notes durably that these objects are not what both nodes had in common: a session that breaks off before
-    /// it has sent them must not leave them for complete. Objects above the birth floor need no note.
-    pub(super) fn remember(
+    /// Durably marks these objects as dirty, so that they are not mistaken for complete if the
+    /// session ends before they are sent. Objects above the ID high-water mark need no such record.
+    pub(super) fn mark_dirty(
         &self,
         objects: impl Iterator<Item = (ObjectId, Kind)>,
     ) -> Result<(), ApplyError> {
@@ -365,60 +395,72 @@ impl Target {
             Kind::Directory => Aspect::Entries,
             Kind::Symlink | Kind::Special => Aspect::Attrs,
         };
-        told("resync", crate::faults::step("resync-mark"))?;
+        with_context("resync", crate::faults::step("resync-mark"))?;
         let op = activity_log.begin();
-        op.mark_keys(objects.map(|(id, kind)| MarkKey::object(aspect(kind), id)))
-            .map_err(|why| {
-                tracing::error!(%why, "change tracking cannot be written");
+        op.mark_keys(objects.map(|(id, kind)| RegionKey::object(aspect(kind), id)))
+            .map_err(|err| {
+                tracing::error!(%err, "failed to write the activity log");
                 ApplyError::System {
-                    what: "remember",
-                    why: Errno::from_io_error(&why).unwrap_or(Errno::IO),
+                    operation: "remember",
+                    err: Errno::from_io_error(&err).unwrap_or(Errno::IO),
                 }
             })
     }
 
-    /// Puts object `id` under its name in `dir`, whatever was there. `loose`: see [`Target::move_directory`].
-    fn put(
+    /// Places object `id` under its name in `dir`, displacing any existing entry. For
+    /// `misplaced_ancestor`, see [`ResyncTarget::move_directory`].
+    fn place_object(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
         id: ObjectId,
         create: &Create,
-        loose: u64,
+        misplaced_ancestor: u64,
     ) -> Result<(), ApplyError> {
-        let path = name_in(dir.id, &create.name)?;
-        let present = look(dir, &path)?;
-        let wanted = Kind::of(create.mode);
+        let path = validate_name_in(dir.id, &create.name)?;
+        let present = stat_entry(dir, &path)?;
+        let expected_kind = Kind::from_mode(create.mode);
         if let Some(stat) = &present
-            && owner(objects, dir.as_fd(), &path, stat.st_ino) == Some(id)
+            && id_of_entry(objects, dir.as_fd(), &path, stat.st_ino) == Some(id)
         {
             return Ok(());
         }
-        if self.knows(objects, id, create)? {
+        if self.has_object(objects, id, create)? {
             if let Some(stat) = present {
                 self.park(objects, dir, &path, stat.st_ino)?;
             }
-            return self.put_known(objects, dir, id, wanted, &path, loose);
+            return self.place_existing(objects, dir, id, expected_kind, &path, misplaced_ancestor);
         }
-        self.remember(std::iter::once((id, wanted)))?;
+        self.mark_dirty(std::iter::once((id, expected_kind)))?;
         if let Some(stat) = present {
-            if self.claim(objects, dir, id, create, &path, &stat)? {
-                self.owed.lock().doubt(id);
+            if self.try_adopt(objects, dir, id, create, &path, &stat)? {
+                self.pending.lock().mark_suspect(id);
                 return Ok(());
             }
             self.park(objects, dir, &path, stat.st_ino)?;
         }
-        self.owed.lock().made(id);
-        make_new(objects, dir, id, create)
+        self.pending.lock().mark_created(id);
+        create_object(objects, dir, id, create)
     }
 
-    /// Whether the object is here, somewhere. An entry whose object is gone goes too, as does one that was given to another
-    /// link or device: what they are never changes, and no content is compared.
-    fn knows(&self, objects: &Objects, id: ObjectId, wanted: &Create) -> Result<bool, ApplyError> {
-        let Some((kind, inode)) = objects.table.look(id, |entry| (entry.kind, entry.inode)) else {
+    /// Returns true if the object exists anywhere on this node.
+    ///
+    /// The table entry is removed if its object is gone, or if it refers to a symlink or device
+    /// node with a different target or device number. Those properties are immutable, so no content
+    /// comparison would correct them.
+    fn has_object(
+        &self,
+        objects: &Objects,
+        id: ObjectId,
+        expected: &Create,
+    ) -> Result<bool, ApplyError> {
+        let Some((kind, inode)) = objects
+            .table
+            .with_entry(id, |entry| (entry.kind, entry.inode))
+        else {
             return Ok(false);
         };
-        let found = objects.any_fd(id).and_then(|fd| {
+        let found = objects.open_for_metadata(id).and_then(|fd| {
             let stat = rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH)?;
             let target = if kind == Kind::Symlink {
                 Some(rustix::fs::readlinkat(&*fd, c"", Vec::new())?)
@@ -430,84 +472,98 @@ impl Target {
         match found {
             Ok((stat, target))
                 if stat.st_nlink > 0
-                    && kind == Kind::of(wanted.mode)
-                    && is_same(wanted, &stat, target.as_deref()) =>
+                    && kind == Kind::from_mode(expected.mode)
+                    && has_same_target(expected, &stat, target.as_deref()) =>
             {
                 return Ok(true);
             }
             Ok(_) | Err(Errno::STALE | Errno::NOENT) => {}
-            Err(why) => return told("resync", Err(why)),
+            Err(err) => return with_context("resync", Err(err)),
         }
-        objects.removed(id, inode);
+        objects.record_removal(id, inode);
         Ok(false)
     }
 
-    fn put_known(
+    fn place_existing(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
         id: ObjectId,
         kind: Kind,
         path: &CStr,
-        loose: u64,
+        misplaced_ancestor: u64,
     ) -> Result<(), ApplyError> {
-        told("resync", crate::faults::step("resync-place"))?;
-        let place = parked_name(id);
+        with_context("resync", crate::faults::step("resync-place"))?;
+        let parked_as = parked_name(id);
         if kind == Kind::Directory {
-            self.move_directory(objects, dir, id, path, loose)?;
-        } else if let Some(stat) = look(&self.parked, &place)?
-            && objects.table.look(id, |entry| entry.inode) == Some(stat.st_ino)
+            self.move_directory(objects, dir, id, path, misplaced_ancestor)?;
+        } else if let Some(stat) = stat_entry(&self.parked, &parked_as)?
+            && objects.table.with_entry(id, |entry| entry.inode) == Some(stat.st_ino)
         {
-            let it = told("place", open_plain(self.parked.as_fd(), &place))?;
-            let fds: Vec<_> = it.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
-            told("keep", objects.before_name(dir, path))?;
-            told("keep", objects.before_unlocking(fds.iter().copied()))?;
-            told(
+            let parked_fd =
+                with_context("place", open_file_or_dir(self.parked.as_fd(), &parked_as))?;
+            let fds: Vec<_> = parked_fd
+                .iter()
+                .map(AsFd::as_fd)
+                .chain([dir.as_fd()])
+                .collect();
+            with_context("pre-resync snapshot", objects.before_name(dir, path))?;
+            with_context(
+                "pre-resync snapshot",
+                objects.before_unlocking(fds.iter().copied()),
+            )?;
+            with_context(
                 "place",
-                freely(&fds, || {
-                    rustix::fs::renameat(&self.parked, &*place, dir, path)
+                retry_unlocked(&fds, || {
+                    rustix::fs::renameat(&self.parked, &*parked_as, dir, path)
                 }),
             )?;
         } else {
-            // Its other name goes when the directory that holds it is compared.
-            let object = told("place", objects.any_fd(id))?;
-            told("keep", objects.before_name(dir, path))?;
+            // The object's other name is removed when the directory that contains it is compared.
+            let object = with_context("place", objects.open_for_metadata(id))?;
+            with_context("pre-resync snapshot", objects.before_name(dir, path))?;
             let link = || rustix::fs::linkat(&*object, c"", dir, path, AtFlags::EMPTY_PATH);
             match link() {
                 Err(Errno::PERM) => {
-                    let live = told("place", objects.live(id))?;
-                    told(
-                        "keep",
-                        objects.before_unlocking([live.as_fd(), dir.as_fd()]),
+                    let opened = with_context("place", objects.get_or_open(id))?;
+                    with_context(
+                        "pre-resync snapshot",
+                        objects.before_unlocking([opened.as_fd(), dir.as_fd()]),
                     )?;
-                    told("place", freely(&[live.as_fd(), dir.as_fd()], link))?;
+                    with_context(
+                        "place",
+                        retry_unlocked(&[opened.as_fd(), dir.as_fd()], link),
+                    )?;
                 }
-                other => told("place", other)?,
+                other => with_context("place", other)?,
             }
         }
-        objects.table.change(id, |entry| entry.parent = dir.id);
+        objects.table.update(id, |entry| entry.parent = dir.id);
         Ok(())
     }
 
-    /// Renames a directory from wherever it is. Where `dir` is below it, `loose` (0: none) is a directory from
-    /// `dir` upwards that is in a wrong place: parked, it leads there no more.
+    /// Moves a directory from its current location into `dir`.
+    ///
+    /// If `dir` is currently inside that directory, the rename fails. `misplaced_ancestor` (0 for
+    /// none) then identifies `dir` or one of its ancestors that is at the wrong path; parking it
+    /// breaks the cycle.
     fn move_directory(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
         id: ObjectId,
         path: &CStr,
-        loose: u64,
+        misplaced_ancestor: u64,
     ) -> Result<(), ApplyError> {
         match self.rename_directory(objects, id, dir.as_fd(), path) {
-            Err(Errno::INVAL) if loose != 0 => {
-                self.park_loose(objects, ObjectId(loose))?;
-                told(
+            Err(Errno::INVAL) if misplaced_ancestor != 0 => {
+                self.park_directory_by_id(objects, ObjectId(misplaced_ancestor))?;
+                with_context(
                     "place",
                     self.rename_directory(objects, id, dir.as_fd(), path),
                 )
             }
-            other => told("place", other),
+            other => with_context("place", other),
         }
     }
 
@@ -518,29 +574,31 @@ impl Target {
         dir: BorrowedFd<'_>,
         path: &CStr,
     ) -> Sys<()> {
-        let live = objects.live(id)?;
-        let (above, name) = place_of(&*live)?;
-        objects.before_name(&above, &name)?;
+        let opened = objects.get_or_open(id)?;
+        let (old_parent, name) = parent_and_name(&*opened)?;
+        objects.before_name(&old_parent, &name)?;
         objects.before_name(dir, path)?;
-        objects.before_unlocking([live.as_fd(), above.as_fd(), dir])?;
-        // Under an excluded name it may lie in a directory that has its times already.
-        let _still = objects.times.still();
-        let time = mtime(&rustix::fs::fstat(&above)?);
-        freely(&[live.as_fd(), above.as_fd(), dir], || {
-            rustix::fs::renameat(&above, &*name, dir, path)?;
-            set_mtime(above.as_fd(), time)
+        objects.before_unlocking([opened.as_fd(), old_parent.as_fd(), dir])?;
+        // Preserve the old parent's modification time: if the name is excluded, the parent may
+        // already have its final time.
+        let _times_guard = objects.times.pause_writeback();
+        let time = mtime(&rustix::fs::fstat(&old_parent)?);
+        retry_unlocked(&[opened.as_fd(), old_parent.as_fd(), dir], || {
+            rustix::fs::renameat(&old_parent, &*name, dir, path)?;
+            set_mtime(old_parent.as_fd(), time)
         })
     }
 
-    fn park_loose(&mut self, objects: &Objects, id: ObjectId) -> Result<(), ApplyError> {
-        told(
+    fn park_directory_by_id(&mut self, objects: &Objects, id: ObjectId) -> Result<(), ApplyError> {
+        with_context(
             "park",
             self.rename_directory(objects, id, self.parked.as_fd(), &parked_name(id)),
         )
     }
 
-    /// What is already there under the right name becomes object `id`, if it is of its kind and nobody's.
-    fn claim(
+    /// Adopts the existing entry as object `id` if it has the right type and no other ID. Returns
+    /// true if it was adopted.
+    fn try_adopt(
         &self,
         objects: &Objects,
         dir: &OpenObject,
@@ -552,30 +610,31 @@ impl Target {
         let same_kind = stat.st_mode & libc::S_IFMT == create.mode & libc::S_IFMT;
         if !same_kind
             || stat.st_dev != objects.table.device()
-            || owner(objects, dir.as_fd(), path, stat.st_ino).is_some()
+            || id_of_entry(objects, dir.as_fd(), path, stat.st_ino).is_some()
         {
             return Ok(false);
         }
-        let link = Kind::of(stat.st_mode) == Kind::Symlink;
-        let target = if link {
-            Some(told(
+        let is_symlink = Kind::from_mode(stat.st_mode) == Kind::Symlink;
+        let target = if is_symlink {
+            Some(with_context(
                 "resync",
                 rustix::fs::readlinkat(dir, &**path, Vec::new()),
             )?)
         } else {
             None
         };
-        let same_thing = is_same(create, stat, target.as_deref());
-        if same_thing {
-            let handle = told("resync", sys::name_to_handle(dir.as_fd(), path))?;
+        let matches = has_same_target(create, stat, target.as_deref());
+        if matches {
+            let handle = with_context("resync", sys::name_to_handle(dir.as_fd(), path))?;
             objects
                 .table
                 .insert(id, Entry::new(handle, stat, create.parent));
         }
-        Ok(same_thing)
+        Ok(matches)
     }
 
-    /// Takes a name out of `dir`: a known object keeps its id in the parking place.
+    /// Moves an entry of `dir` to the parking directory. An object with an ID is parked under that
+    /// ID.
     fn park(
         &mut self,
         objects: &Objects,
@@ -583,25 +642,26 @@ impl Target {
         path: &CStr,
         inode: u64,
     ) -> Result<(), ApplyError> {
-        let place = match owner(objects, dir.as_fd(), path, inode) {
+        let parked_as = match id_of_entry(objects, dir.as_fd(), path, inode) {
             Some(id) => parked_name(id),
-            None => self.another_name(),
+            None => self.next_anonymous_name(),
         };
-        self.park_as(objects, dir, path, &place)
+        self.park_as(objects, dir, path, &parked_as)
     }
 
-    fn another_name(&mut self) -> CString {
-        self.counter += 1;
-        CString::new(format!("x{}", self.counter)).expect("no NUL in it")
+    fn next_anonymous_name(&mut self) -> CString {
+        self.name_counter += 1;
+        CString::new(format!("x{}", self.name_counter)).expect("the name contains no NUL byte")
     }
 
-    /// What holds a place in the parking directory that belongs to another object gets a name of its own.
-    fn set_aside(&mut self, place: &CStr) -> Sys<()> {
-        let other = self.another_name();
-        let it = open_plain(self.parked.as_fd(), place)?;
-        let fds: Vec<_> = it.iter().map(AsFd::as_fd).collect();
-        freely(&fds, || {
-            rustix::fs::renameat(&self.parked, place, &self.parked, &*other)
+    /// Renames a parked entry to an anonymous name, because its current name belongs to another
+    /// object.
+    fn rename_to_anonymous(&mut self, parked_as: &CStr) -> Sys<()> {
+        let other = self.next_anonymous_name();
+        let entry = open_file_or_dir(self.parked.as_fd(), parked_as)?;
+        let fds: Vec<_> = entry.iter().map(AsFd::as_fd).collect();
+        retry_unlocked(&fds, || {
+            rustix::fs::renameat(&self.parked, parked_as, &self.parked, &*other)
         })
     }
 
@@ -610,71 +670,75 @@ impl Target {
         objects: &Objects,
         dir: &OpenObject,
         path: &CStr,
-        place: &CStr,
+        parked_as: &CStr,
     ) -> Result<(), ApplyError> {
-        let inode = told(
+        let inode = with_context(
             "park",
             rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW),
         )?
         .st_ino;
-        if look(&self.parked, place)?.is_some_and(|stat| stat.st_ino != inode) {
-            told("park", self.set_aside(place))?;
+        if stat_entry(&self.parked, parked_as)?.is_some_and(|stat| stat.st_ino != inode) {
+            with_context("park", self.rename_to_anonymous(parked_as))?;
         }
-        let it = told("park", open_plain(dir.as_fd(), path))?;
-        let fds: Vec<_> = it.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
-        told("keep", objects.before_name(dir, path))?;
-        told("keep", objects.before_unlocking(fds.iter().copied()))?;
-        let mut moved = freely(&fds, || {
+        let entry = with_context("park", open_file_or_dir(dir.as_fd(), path))?;
+        let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
+        with_context("pre-resync snapshot", objects.before_name(dir, path))?;
+        with_context(
+            "pre-resync snapshot",
+            objects.before_unlocking(fds.iter().copied()),
+        )?;
+        let mut moved = retry_unlocked(&fds, || {
             crate::faults::step("resync-park")?;
-            rustix::fs::renameat(dir, path, &self.parked, place)
+            rustix::fs::renameat(dir, path, &self.parked, parked_as)
         });
         if matches!(moved, Err(Errno::NOSPC | Errno::DQUOT)) {
-            self.make_room(objects)?;
-            moved = freely(&fds, || {
-                rustix::fs::renameat(dir, path, &self.parked, place)
+            self.reclaim_space(objects)?;
+            moved = retry_unlocked(&fds, || {
+                rustix::fs::renameat(dir, path, &self.parked, parked_as)
             });
         }
-        told("park", moved)?;
-        // Two names of one inode: renaming one onto the other does nothing.
-        match freely(&fds, || rustix::fs::unlinkat(dir, path, AtFlags::empty())) {
+        with_context("park", moved)?;
+        // Renaming one hard link onto another link to the same inode does nothing, so the source
+        // may still exist.
+        match retry_unlocked(&fds, || rustix::fs::unlinkat(dir, path, AtFlags::empty())) {
             Err(Errno::NOENT) | Ok(()) => Ok(()),
-            Err(why) => told("park", Err(why)),
+            Err(err) => with_context("park", Err(err)),
         }
     }
 
-    /// PARK: the primary moved a known object to a directory that is not known yet.
-    fn parked(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
-        let name: Name = nonsense(op.body)?;
-        self.in_known(objects, &[name.parent], |target| {
-            let dir = told("park", objects.live(name.parent))?;
+    /// Handles PARK: the primary moved an object to a directory that is not in sync yet.
+    fn apply_park(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+        let name: Name = decode_body(op.body)?;
+        self.tolerate_mismatch(objects, &[name.parent], |target| {
+            let dir = with_context("park", objects.get_or_open(name.parent))?;
             target.park_as(
                 objects,
                 &dir,
-                &name_in(dir.id, &name.name)?,
+                &validate_name_in(dir.id, &name.name)?,
                 &parked_name(op.object),
             )?;
-            dir.changed();
+            dir.invalidate_entries();
             objects.times.set(name.parent, name.parent_mtime);
             Ok(())
         })
     }
 
-    /// PLACE: an object arrives in a known directory.
-    fn placed(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
-        let create: Create = nonsense(op.body)?;
-        self.in_known(objects, &[create.parent], |target| {
-            let dir = told("place", objects.live(create.parent))?;
-            target.put(objects, &dir, op.object, &create, op.offset)?;
-            dir.changed();
+    /// Handles PLACE: an object was moved into a directory that is in sync.
+    fn apply_place(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+        let create: Create = decode_body(op.body)?;
+        self.tolerate_mismatch(objects, &[create.parent], |target| {
+            let dir = with_context("place", objects.get_or_open(create.parent))?;
+            target.place_object(objects, &dir, op.object, &create, op.offset)?;
+            dir.invalidate_entries();
             objects.times.set(create.parent, create.parent_mtime);
             Ok(())
         })
     }
 
-    /// Every name is in place: what is parked belongs to nobody.
+    /// Removes all parked objects. They are surplus once every entry has been placed.
     fn purge(&mut self, objects: &Objects) -> Result<(), ApplyError> {
-        let mut names = told("purge", names_in(&self.parked))?;
-        names.retain(|name| !self.purging.going.contains(name));
+        let mut names = with_context("purge", list_names(&self.parked))?;
+        names.retain(|name| !self.purger.in_progress.contains(name));
         if names.is_empty() {
             return Ok(());
         }
@@ -684,79 +748,82 @@ impl Target {
                 .ok()
                 .and_then(|name| name.strip_prefix('i')?.parse().ok())
                 .map(ObjectId);
-            let stat = look(&self.parked, name)?;
+            let stat = stat_entry(&self.parked, name)?;
             if let (Some(id), Some(stat)) = (id, stat)
-                && (stat.st_nlink <= 1 || Kind::of(stat.st_mode) == Kind::Directory)
-                && objects.table.look(id, |entry| entry.inode) == Some(stat.st_ino)
+                && (stat.st_nlink <= 1 || Kind::from_mode(stat.st_mode) == Kind::Directory)
+                && objects.table.with_entry(id, |entry| entry.inode) == Some(stat.st_ino)
             {
-                objects.removed(id, stat.st_ino);
+                objects.record_removal(id, stat.st_ino);
             }
         }
-        self.keep_parked(objects, &mut names)?;
+        self.move_parked_to_snapshot(objects, &mut names)?;
         if names.is_empty() {
             return Ok(());
         }
-        let aside = self.another_name();
-        match self.renew(&aside) {
-            // What is parked may be what the room is needed for.
+        let old_name = self.next_anonymous_name();
+        match self.rotate_parking_dir(&old_name) {
+            // The parked objects may occupy the space that is needed, so remove them synchronously.
             Err(Errno::NOSPC | Errno::DQUOT) => {
-                let never = AtomicBool::new(false);
-                return names
-                    .iter()
-                    .try_for_each(|name| told("purge", remove_tree(&self.parked, name, &never)));
+                let never_cancelled = AtomicBool::new(false);
+                return names.iter().try_for_each(|name| {
+                    with_context("purge", remove_tree(&self.parked, name, &never_cancelled))
+                });
             }
-            other => told("purge", other)?,
+            other => with_context("purge", other)?,
         }
-        let parked = told("purge", rustix::io::dup(&self.parked))?;
-        self.purging.going = vec![aside.clone()];
-        self.purging
-            .behind(move |stop| remove_tree(&parked, &aside, stop))
+        let parked = with_context("purge", rustix::io::dup(&self.parked))?;
+        self.purger.in_progress = vec![old_name.clone()];
+        self.purger
+            .enqueue(move |stop| remove_tree(&parked, &old_name, stop))
     }
 
-    /// What belongs to the last consistent state is moved aside instead; the rest stays in `names`.
-    fn keep_parked(
+    /// Moves parked objects into the pre-resync snapshot instead of removing them. The objects that
+    /// the snapshot does not take remain in `names`.
+    fn move_parked_to_snapshot(
         &mut self,
         objects: &Objects,
         names: &mut Vec<CString>,
     ) -> Result<(), ApplyError> {
-        let Some(keep) = objects.keep() else {
+        let Some(snapshot) = objects.snapshot_writer() else {
             return Ok(());
         };
         let mut taken = Vec::new();
         while let Some(name) = names.pop() {
-            match told("purge", objects.keep_tree(&self.parked, &name))? {
-                Some(place) => taken.push(place),
+            match with_context("purge", objects.move_tree_to_snapshot(&self.parked, &name))? {
+                Some(parked_as) => taken.push(parked_as),
                 None => {
                     names.push(name);
                     break;
                 }
             }
         }
-        self.purging.behind(move |stop| keep.weigh(&taken, stop))
+        self.purger
+            .enqueue(move |stop| snapshot.account_trees(&taken, stop))
     }
 
-    /// A new parking directory; the old one lies in it under the name `aside`.
-    fn renew(&mut self, aside: &CStr) -> Sys<()> {
+    /// Creates a new parking directory and moves the old one into it as `old_name`.
+    fn rotate_parking_dir(&mut self, old_name: &CStr) -> Sys<()> {
         crate::faults::step("resync-purge")?;
-        rustix::fs::mkdirat(&self.hidden, NEXT, Mode::RWXU)?;
-        let next = open_directory(&self.hidden, NEXT)?;
+        rustix::fs::mkdirat(&self.meta_dir, PARKED_TEMP, Mode::RWXU)?;
+        let next = open_directory(&self.meta_dir, PARKED_TEMP)?;
         crate::faults::step("resync-purge")?;
-        rustix::fs::renameat(&self.hidden, PARKED, &next, aside)?;
+        rustix::fs::renameat(&self.meta_dir, PARKED, &next, old_name)?;
         crate::faults::step("resync-purge")?;
-        rustix::fs::renameat(&self.hidden, NEXT, &self.hidden, PARKED)?;
+        rustix::fs::renameat(&self.meta_dir, PARKED_TEMP, &self.meta_dir, PARKED)?;
         self.parked = next;
         Ok(())
     }
 }
 
-/// Whether a link leads where it should, and a device is the one that it should be.
-fn is_same(wanted: &Create, stat: &Stat, target: Option<&CStr>) -> bool {
-    match Kind::of(stat.st_mode) {
-        Kind::Symlink => wanted
+/// Returns true if a symlink has the expected target or a device node has the expected device
+/// number. Files and directories always match.
+fn has_same_target(expected: &Create, stat: &Stat, target: Option<&CStr>) -> bool {
+    match Kind::from_mode(stat.st_mode) {
+        Kind::Symlink => expected
             .target
             .as_ref()
-            .is_none_or(|wanted| target.is_some_and(|target| wanted[..] == *target.to_bytes())),
-        Kind::Special => stat.st_rdev == wanted.rdev,
+            .is_none_or(|expected| target.is_some_and(|target| expected[..] == *target.to_bytes())),
+        Kind::Special => stat.st_rdev == expected.rdev,
         Kind::File | Kind::Directory => true,
     }
 }

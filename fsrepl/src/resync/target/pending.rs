@@ -1,60 +1,64 @@
-//! What the primary still owes: objects that this session had to make anew or cannot vouch for, until their names
-//! or content have been sent.
+//! Tracks the objects that the primary still has to send: those that this session recreated or
+//! whose content is suspect.
 
 use crate::id::{IdSet, ObjectId};
-use crate::limits::RESYNC_MADE;
-use crate::op::Made;
+use crate::limits::RESYNC_CREATED_RANGES;
+use crate::op::CreatedRange;
 
-/// The account. Filled by the thread that applies, read by the one that answers questions.
+/// The objects whose names or content are outstanding. The apply thread adds them, and the query
+/// thread reports them to the primary.
 #[derive(Debug, Default)]
 pub struct PendingObjects {
-    /// Made by this session, and nothing sent since.
+    /// Objects that this session created and for which nothing has been received yet.
     empty: IdSet,
-    /// Found under the right name, or an operation on it could not be applied: anything may be in it, or it is not here.
-    doubtful: IdSet,
-    /// Of both, what the primary has not been told.
-    untold: IdSet,
+    /// Objects that were matched only by name, or on which an operation failed. Their content is
+    /// unknown, and they may be missing.
+    suspect: IdSet,
+    /// The objects of both sets that have not been reported to the primary yet.
+    unreported: IdSet,
 }
 
 impl PendingObjects {
-    /// The object was made: it is empty.
-    pub fn made(&mut self, id: ObjectId) {
+    /// Records that the object was created and is empty.
+    pub fn mark_created(&mut self, id: ObjectId) {
         self.empty.insert(id);
-        self.untold.insert(id);
+        self.unreported.insert(id);
     }
 
-    /// Nobody knows what is in the object.
-    pub fn doubt(&mut self, id: ObjectId) {
+    /// Records that the object's content is unknown.
+    pub fn mark_suspect(&mut self, id: ObjectId) {
         self.empty.remove(id);
-        self.doubtful.insert(id);
-        self.untold.insert(id);
+        self.suspect.insert(id);
+        self.unreported.insert(id);
     }
 
-    /// Whether anything may be in the object, or it may not be here.
-    pub fn doubts(&self, id: ObjectId) -> bool {
-        self.doubtful.contains(id)
+    /// Returns true if the object's content is unknown or the object may be missing.
+    pub fn is_suspect(&self, id: ObjectId) -> bool {
+        self.suspect.contains(id)
     }
 
-    /// Its names, or content and attributes, have been sent, or it is gone.
-    pub fn settle(&mut self, id: ObjectId) {
+    /// Removes an object whose names, or content and attributes, have arrived, or which no longer
+    /// exists.
+    pub fn resolve(&mut self, id: ObjectId) {
         self.empty.remove(id);
-        self.doubtful.remove(id);
-        self.untold.remove(id);
+        self.suspect.remove(id);
+        self.unreported.remove(id);
     }
 
-    /// What the primary has to be told; called again while the answer is full.
-    pub fn tell(&mut self) -> Vec<Made> {
-        let mut told = Vec::new();
-        for (first, last) in self.untold.take_runs(RESYNC_MADE / 2) {
+    /// Takes the next batch of objects to report to the primary. Call it again while the batch is
+    /// full.
+    pub fn take_unreported(&mut self) -> Vec<CreatedRange> {
+        let mut ranges = Vec::new();
+        for (first, last) in self.unreported.take_runs(RESYNC_CREATED_RANGES / 2) {
             for id in (first.0..=last.0).map(ObjectId) {
                 let empty = self.empty.contains(id);
-                match told.last_mut() {
-                    Some(Made {
+                match ranges.last_mut() {
+                    Some(CreatedRange {
                         last,
                         empty: before,
                         ..
                     }) if last.0 + 1 == id.0 && *before == empty => *last = id,
-                    _ => told.push(Made {
+                    _ => ranges.push(CreatedRange {
                         first: id,
                         last: id,
                         empty,
@@ -62,14 +66,14 @@ impl PendingObjects {
                 }
             }
         }
-        told
+        ranges
     }
 
-    /// Everything that is owed.
-    pub fn left(&self) -> Vec<ObjectId> {
-        let mut left = self.empty.sorted();
-        left.extend(self.doubtful.sorted());
-        left
+    /// Returns all pending objects.
+    pub fn remaining(&self) -> Vec<ObjectId> {
+        let mut remaining = self.empty.sorted();
+        remaining.extend(self.suspect.sorted());
+        remaining
     }
 }
 
@@ -78,21 +82,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_object_is_told_once_and_owed_until_it_is_settled() {
-        let mut owed = PendingObjects::default();
-        (1..=5).for_each(|id| owed.made(ObjectId(id)));
-        owed.doubt(ObjectId(3));
-        let made = |first, last, empty| Made {
+    fn objects_are_reported_once_and_pending_until_resolved() {
+        let mut pending = PendingObjects::default();
+        (1..=5).for_each(|id| pending.mark_created(ObjectId(id)));
+        pending.mark_suspect(ObjectId(3));
+        let range = |first, last, empty| CreatedRange {
             first: ObjectId(first),
             last: ObjectId(last),
             empty,
         };
         assert_eq!(
-            owed.tell(),
-            [made(1, 2, true), made(3, 3, false), made(4, 5, true)]
+            pending.take_unreported(),
+            [range(1, 2, true), range(3, 3, false), range(4, 5, true)]
         );
-        assert!(owed.tell().is_empty());
-        (1..=4).for_each(|id| owed.settle(ObjectId(id)));
-        assert_eq!(owed.left(), [ObjectId(5)]);
+        assert!(pending.take_unreported().is_empty());
+        (1..=4).for_each(|id| pending.resolve(ObjectId(id)));
+        assert_eq!(pending.remaining(), [ObjectId(5)]);
     }
 }

@@ -1,4 +1,4 @@
-//! What is in a tree, read as anybody would read it.
+//! Compares two trees using only ordinary system calls.
 
 use crate::apply::Exclude;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
@@ -8,61 +8,61 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Everything that must be equal of one name.
+/// The properties of one name that must be equal on both replicas.
 #[derive(Debug, PartialEq, Eq)]
-struct Seen {
+struct EntryState {
     kind: &'static str,
     mode: u32,
     owner: (u32, u32),
     mtime: (i64, i64),
     device: u64,
     links: u64,
-    /// The first name of the same object.
-    first: PathBuf,
+    /// The first path that refers to the same inode, which identifies hard links.
+    first_link: PathBuf,
     content: Vec<u8>,
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Inode flags, of files and directories.
+    /// The inode flags, for files and directories.
     flags: Option<IFlags>,
 }
 
-/// Those that can be set: the others say how a file is stored.
+/// The flags that users can set. The others describe how a file is stored.
 const FLAGS: IFlags = IFlags::IMMUTABLE
     .union(IFlags::APPEND)
     .union(IFlags::NODUMP)
     .union(IFlags::NOATIME);
 
-/// Inode flags as chattr(1) shows them.
-fn flags(path: &Path) -> Option<IFlags> {
+/// Returns the inode flags, like lsattr(1).
+fn read_flags(path: &Path) -> Option<IFlags> {
     Some(ioctl_getflags(fs::File::open(path).unwrap()).ok()? & FLAGS)
 }
 
-/// Lets everything below `root` be removed.
-pub fn unlock(root: &Path) {
+/// Clears the inode flags below `root`, so that the tree can be removed.
+pub fn clear_flags(root: &Path) {
     let _ = fs::File::open(root)
         .map(|file| ioctl_getflags(&file).map(|flags| ioctl_setflags(&file, flags - FLAGS)));
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         let kind = entry.file_type().unwrap();
         if kind.is_dir() || kind.is_file() {
-            unlock(&entry.path());
+            clear_flags(&entry.path());
         }
     }
 }
 
-/// Gives everything below `to` the inode flags that it has below `from`.
-pub fn same_flags(from: &Path, to: &Path) {
+/// Recursively copies the inode flags from `from` to `to`.
+pub fn copy_flags(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {
         let kind = entry.file_type().unwrap();
         if kind.is_dir() || kind.is_file() {
-            same_flags(&entry.path(), &to.join(entry.file_name()));
+            copy_flags(&entry.path(), &to.join(entry.file_name()));
         }
     }
     let file = fs::File::open(to).unwrap();
     ioctl_getflags(&file)
-        .and_then(|present| ioctl_setflags(&file, (present - FLAGS) | flags(from).unwrap()))
+        .and_then(|present| ioctl_setflags(&file, (present - FLAGS) | read_flags(from).unwrap()))
         .unwrap();
 }
 
-fn xattrs(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
+fn read_xattrs(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut names = vec![0; 4096];
     let length = rustix::fs::llistxattr(path, &mut names).unwrap_or(0);
     let names = names[..length]
@@ -77,11 +77,11 @@ fn xattrs(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
         .collect()
 }
 
-fn scan(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, Seen> {
+fn scan(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, EntryState> {
     let mut seen = BTreeMap::new();
-    let mut firsts: BTreeMap<u64, PathBuf> = BTreeMap::new();
-    let mut left = vec![root.to_owned()];
-    while let Some(path) = left.pop() {
+    let mut first_links: BTreeMap<u64, PathBuf> = BTreeMap::new();
+    let mut pending = vec![root.to_owned()];
+    while let Some(path) = pending.pop() {
         let name = path.strip_prefix(root).unwrap().to_owned();
         let meta = fs::symlink_metadata(&path).unwrap();
         let kind = meta.file_type();
@@ -95,7 +95,7 @@ fn scan(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, Seen> {
                     && !exclude.covers_path(inner.strip_prefix(root).unwrap())
             });
             inside.sort();
-            left.extend(inside.into_iter().rev());
+            pending.extend(inside.into_iter().rev());
             ("directory", Vec::new())
         } else if kind.is_symlink() {
             (
@@ -112,68 +112,71 @@ fn scan(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, Seen> {
             ("file", fs::read(&path).unwrap())
         };
         let directory = kind == "directory";
-        let first = if directory {
+        let first_link = if directory {
             name.clone()
         } else {
-            firsts
+            first_links
                 .entry(meta.ino())
                 .or_insert_with(|| name.clone())
                 .clone()
         };
-        let here = Seen {
+        let state = EntryState {
             kind,
             mode: meta.mode(),
             owner: (meta.uid(), meta.gid()),
             mtime: (meta.mtime(), meta.mtime_nsec()),
             device: meta.rdev(),
-            // The hidden directory is one of the root's.
+            // The root's link count includes the metadata directory.
             links: if name.as_os_str().is_empty() {
                 0
             } else {
                 meta.nlink()
             },
-            first,
+            first_link,
             content,
-            xattrs: xattrs(&path),
+            xattrs: read_xattrs(&path),
             flags: (kind == "file" || directory)
-                .then(|| flags(&path))
+                .then(|| read_flags(&path))
                 .flatten(),
         };
-        seen.insert(name, here);
+        seen.insert(name, state);
     }
     if !exclude.is_empty() {
-        // Excluded names are links as well, on the node where they are.
-        let firsts: Vec<PathBuf> = seen.values().map(|seen| seen.first.clone()).collect();
+        // Excluded names count as links only on the node that has them, so recount without them.
+        let first_links: Vec<PathBuf> = seen.values().map(|seen| seen.first_link.clone()).collect();
         seen.values_mut().for_each(|seen| {
-            seen.links = firsts.iter().filter(|first| **first == seen.first).count() as u64
+            seen.links = first_links
+                .iter()
+                .filter(|first_link| **first_link == seen.first_link)
+                .count() as u64
         });
     }
     seen
 }
 
-/// What differs, a line each.
+/// Returns one line per difference between the trees.
 pub fn differences(left: &Path, right: &Path) -> Vec<String> {
-    differences_but(&Exclude::default(), left, right)
+    differences_excluding(&Exclude::default(), left, right)
 }
 
-/// The same without what is excluded.
-pub fn differences_but(exclude: &Exclude, left: &Path, right: &Path) -> Vec<String> {
+/// Like [`differences`], but ignores excluded paths.
+pub fn differences_excluding(exclude: &Exclude, left: &Path, right: &Path) -> Vec<String> {
     let (left, right) = (scan(left, exclude), scan(right, exclude));
     let mut lines: Vec<String> = right
         .keys()
         .filter(|name| !left.contains_key(*name))
-        .map(|name| format!("{name:?} is surplus"))
+        .map(|name| format!("{name:?} is unexpected"))
         .collect();
-    for (name, here) in &left {
+    for (name, expected) in &left {
         match right.get(name) {
             None => lines.push(format!("{name:?} is missing")),
-            Some(there) if there.content != here.content => {
-                let at = here
+            Some(actual) if actual.content != expected.content => {
+                let at = expected
                     .content
                     .iter()
-                    .zip(&there.content)
-                    .position(|(here, there)| here != there);
-                let around = |seen: &Seen| {
+                    .zip(&actual.content)
+                    .position(|(expected, actual)| expected != actual);
+                let around = |seen: &EntryState| {
                     at.map(|at| {
                         seen.content[at.saturating_sub(2)..]
                             .iter()
@@ -182,11 +185,11 @@ pub fn differences_but(exclude: &Exclude, left: &Path, right: &Path) -> Vec<Stri
                             .collect::<Vec<u8>>()
                     })
                 };
-                eprintln!("{:?} {:?}", around(here), around(there));
-                let blocks: Vec<usize> = here
+                eprintln!("{:?} {:?}", around(expected), around(actual));
+                let blocks: Vec<usize> = expected
                     .content
                     .chunks(4096)
-                    .zip(there.content.chunks(4096))
+                    .zip(actual.content.chunks(4096))
                     .enumerate()
                     .filter(|(_, (a, b))| a != b)
                     .map(|(n, _)| n)
@@ -194,12 +197,12 @@ pub fn differences_but(exclude: &Exclude, left: &Path, right: &Path) -> Vec<Stri
                 eprintln!("{blocks:?}");
                 lines.push(format!(
                     "{name:?}: content differs: {} and {} bytes, at {at:?}",
-                    here.content.len(),
-                    there.content.len()
+                    expected.content.len(),
+                    actual.content.len()
                 ));
             }
-            Some(there) if there != here => {
-                let brief = |seen: &Seen| {
+            Some(actual) if actual != expected => {
+                let brief = |seen: &EntryState| {
                     format!(
                         "{} {:o} {:?} {:?} {} {:?} {:?} {:?}",
                         seen.kind,
@@ -207,12 +210,12 @@ pub fn differences_but(exclude: &Exclude, left: &Path, right: &Path) -> Vec<Stri
                         seen.owner,
                         seen.mtime,
                         seen.links,
-                        seen.first,
+                        seen.first_link,
                         seen.xattrs,
                         seen.flags
                     )
                 };
-                lines.push(format!("{name:?}: {} | {}", brief(here), brief(there)));
+                lines.push(format!("{name:?}: {} | {}", brief(expected), brief(actual)));
             }
             Some(_) => {}
         }

@@ -1,25 +1,28 @@
-//! The machine of one file against a model: two byte vectors, an application that writes, cuts, grows, punches and shifts between its steps,
-//! operations that arrive late, and sessions that are lost. What is done with each step here shares nothing with the engine.
+//! Tests the per-file resync state machine against a model.
+//!
+//! The model consists of two byte vectors and an application that writes, truncates, extends,
+//! punches holes and shifts data between steps. Operations can arrive late, and sessions can be
+//! lost. The code that executes each step shares nothing with the engine.
 
-use super::act::Rng;
-use super::random::each_seed;
+use super::random::for_each_seed;
+use super::workload::Rng;
 use crate::apply::Cursors;
 use crate::id::ObjectId;
 use crate::limits::{COMPARE_BLOCK, COMPARE_FINE};
 use crate::op::Bytes;
 use crate::resync::digest::{self, HOLE};
-use crate::resync::file::{File, Judgement, Next, Range};
+use crate::resync::file::{BlockComparison, FileSync, NextAction, Range};
 use std::collections::{BTreeSet, VecDeque};
 
 const ID: ObjectId = ObjectId(7);
 const FINE: u64 = COMPARE_FINE as u64;
 const BLOCK: u64 = COMPARE_BLOCK as u64;
-/// Of the model: smaller than the engine's, so that there are many in a small file.
+/// Smaller than the engine's sizes, so that a small file has many extents and chunks.
 const EXTENT: u64 = 2 * BLOCK;
-const PIECE: u64 = 2 * BLOCK;
-const LARGEST: u64 = 12 * BLOCK;
+const CHUNK: u64 = 2 * BLOCK;
+const MAX_FILE_SIZE: u64 = 12 * BLOCK;
 
-/// Comparing whole slices is fast without optimisation, too.
+/// Compares whole slices, which is fast even in unoptimised builds.
 fn is_zero(data: &[u8]) -> bool {
     data == &[0; COMPARE_BLOCK][..data.len()]
 }
@@ -45,8 +48,9 @@ fn apply(file: &mut Vec<u8>, op: &Op) {
     }
 }
 
-/// Where the first part of [`COMPARE_FINE`] begins, from `at` on, that is a hole, or is none.
-fn next(file: &[u8], at: u64, hole: bool) -> u64 {
+/// Returns the offset of the first [`COMPARE_FINE`] block at or after `at` that is a hole (if
+/// `hole` is true) or data.
+fn seek(file: &[u8], at: u64, hole: bool) -> u64 {
     let parts = std::iter::successors(Some(at), |at| Some((at / FINE + 1) * FINE))
         .take_while(|at| *at < file.len() as u64);
     let is_hole =
@@ -58,31 +62,31 @@ fn next(file: &[u8], at: u64, hole: bool) -> u64 {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Travels {
+enum Replication {
     Nothing,
-    /// As far as the resync has come.
-    Some,
+    /// Operations are replicated up to the resync's cursor.
+    UpToCursor,
     All,
 }
 
 struct Model {
     rng: Rng,
-    here: Vec<u8>,
-    there: Vec<u8>,
-    /// On their way.
-    flying: VecDeque<Op>,
+    primary: Vec<u8>,
+    secondary: Vec<u8>,
+    /// Operations that were sent but not yet applied.
+    in_flight: VecDeque<Op>,
     cursors: Cursors,
-    travels: Travels,
+    replication: Replication,
     /// Extents that may differ.
     marks: BTreeSet<u64>,
-    /// Everything may.
-    whole: bool,
+    /// Whether the whole file may differ.
+    fully_dirty: bool,
     grown: u64,
-    looked: u64,
+    examined: u64,
 }
 
 impl Model {
-    fn content(&mut self, length: u64) -> Vec<u8> {
+    fn random_content(&mut self, length: u64) -> Vec<u8> {
         let byte = self.rng.below(4) as u8;
         vec![byte; length as usize]
     }
@@ -92,27 +96,27 @@ impl Model {
     }
 
     fn send(&mut self, op: Op) {
-        self.flying.push_back(op);
+        self.in_flight.push_back(op);
     }
 
-    fn arrive(&mut self, most: usize) {
-        let most = most.min(self.flying.len());
-        self.flying
-            .drain(..most)
-            .for_each(|op| apply(&mut self.there, &op));
+    fn deliver(&mut self, count: usize) {
+        let count = count.min(self.in_flight.len());
+        self.in_flight
+            .drain(..count)
+            .for_each(|op| apply(&mut self.secondary, &op));
     }
 
-    /// The application does something.
-    fn act(&mut self) {
-        let size = self.here.len() as u64;
+    /// Runs one random application operation.
+    fn run_random_op(&mut self) {
+        let size = self.primary.len() as u64;
         let unit = self.one_of([1, FINE, BLOCK]);
-        let at = self.rng.below((size + BLOCK).min(LARGEST)) / unit * unit;
-        let most = self.one_of([100, FINE, 3 * BLOCK]);
-        let length = 1 + self.rng.below(most);
+        let at = self.rng.below((size + BLOCK).min(MAX_FILE_SIZE)) / unit * unit;
+        let max_length = self.one_of([100, FINE, 3 * BLOCK]);
+        let length = 1 + self.rng.below(max_length);
         let op = match self.rng.below(10) {
-            0..6 => Op::Write(at, self.content(length)),
+            0..6 => Op::Write(at, self.random_content(length)),
             6 | 7 => Op::Punch(at, at + length),
-            8 => Op::Size(self.rng.below(LARGEST)),
+            8 => Op::Size(self.rng.below(MAX_FILE_SIZE)),
             _ => return self.shift(at),
         };
         let touched = match &op {
@@ -122,94 +126,98 @@ impl Model {
         };
         self.marks
             .extend(touched.start / EXTENT..=touched.end / EXTENT);
-        apply(&mut self.here, &op);
-        self.grown += (self.here.len() as u64).saturating_sub(size);
-        let travels = match (&op, self.travels) {
-            (_, Travels::Nothing) => None,
-            (_, Travels::All) => Some(op),
+        apply(&mut self.primary, &op);
+        self.grown += (self.primary.len() as u64).saturating_sub(size);
+        let replicated = match (&op, self.replication) {
+            (_, Replication::Nothing) => None,
+            (_, Replication::All) => Some(op),
             (Op::Write(at, data), _) => self
                 .cursors
-                .written(ID, *at, data.len())
+                .replicated_length(ID, *at, data.len())
                 .map(|sent| Op::Write(*at, data[..sent].to_vec())),
-            _ => self.cursors.laid_out(ID).then_some(op),
+            _ => self.cursors.record_layout_change(ID).then_some(op),
         };
-        travels.into_iter().for_each(|op| self.send(op));
+        replicated.into_iter().for_each(|op| self.send(op));
     }
 
-    /// Data is taken out or put in: nothing is known of the file any more, or it is told as it is where all is known.
+    /// Collapses or inserts a range, which makes the whole file dirty.
     fn shift(&mut self, at: u64) {
-        let at = (at as usize).min(self.here.len());
+        let at = (at as usize).min(self.primary.len());
         if self.rng.one_in(2) {
-            self.here.drain(at..self.here.len().min(at + COMPARE_FINE));
+            self.primary
+                .drain(at..self.primary.len().min(at + COMPARE_FINE));
         } else {
-            self.here.splice(at..at, [9; COMPARE_FINE]);
+            self.primary.splice(at..at, [9; COMPARE_FINE]);
             self.grown += FINE;
         }
-        self.whole = true;
+        self.fully_dirty = true;
         self.cursors.set(ID, None);
     }
 
     fn digests(&self, from: u64, length: u64, block: usize) -> (u64, Bytes) {
-        let end = self.there.len().min((from + length) as usize);
+        let end = self.secondary.len().min((from + length) as usize);
         let of = |block: &[u8]| {
             if is_zero(block) {
                 HOLE
             } else {
-                digest::of(block)
+                digest::block_digest(block)
             }
         };
-        let digests: Vec<_> = self.there[end.min(from as usize)..end]
+        let digests: Vec<_> = self.secondary[end.min(from as usize)..end]
             .chunks(block)
             .map(of)
             .collect();
-        (self.there.len() as u64, digest::pack(&digests))
+        (self.secondary.len() as u64, digest::pack(&digests))
     }
 
     fn write(&mut self, from: u64, to: u64) {
-        let data = self.here[from as usize..to as usize].to_vec();
+        let data = self.primary[from as usize..to as usize].to_vec();
         self.send(Op::Write(from, data));
     }
 
-    fn plain(&mut self, file: &mut File, (from, to): Range) {
-        let data = next(&self.here, from, false).min(to);
-        if data > from && file.is_occupied(from) {
+    fn send_range(&mut self, file: &mut FileSync, (from, to): Range) {
+        let data = seek(&self.primary, from, false).min(to);
+        if data > from && file.remote_may_have_data(from) {
             self.send(Op::Punch(from, data));
         }
-        let until = next(&self.here, data, true).min(to).min(data + PIECE);
+        let until = seek(&self.primary, data, true).min(to).min(data + CHUNK);
         self.write(data, until);
-        self.looked += until - from;
-        file.sent(until);
+        self.examined += until - from;
+        file.record_sent(until);
     }
 
-    fn compare(&mut self, file: &mut File, (from, to): Range) {
-        let until = to.min(from + PIECE);
+    fn compare(&mut self, file: &mut FileSync, (from, to): Range) {
+        let until = to.min(from + CHUNK);
         let (mut differing, mut unsure) = (Vec::new(), Vec::new());
         for at in (from..until).step_by(COMPARE_BLOCK) {
             let end = until.min(at + BLOCK);
-            let data = &self.here[at as usize..end as usize];
+            let data = &self.primary[at as usize..end as usize];
             if is_zero(data) {
                 differing.push((at, end, true));
                 continue;
             }
-            match file.judge(at, data) {
-                Judgement::Same => {}
-                Judgement::Differs => differing.push((at, end, false)),
-                Judgement::Unsure => unsure.push(at),
+            match file.compare_block(at, data) {
+                BlockComparison::Same => {}
+                BlockComparison::Differs => differing.push((at, end, false)),
+                BlockComparison::NeedsRefinement => unsure.push(at),
             }
         }
-        self.looked += until - from;
-        if !file.compared(until, unsure) {
+        self.examined += until - from;
+        if !file.record_compared(until, unsure) {
             return;
         }
         for (at, end, hole) in differing {
             if hole {
-                if file.lacks_hole(at, end - at) {
+                if file.needs_hole_punch(at, end - at) {
                     self.send(Op::Punch(at, end));
                 }
             } else if file.is_refined(at) {
-                let data = &self.here[at as usize..end as usize];
-                let here: Vec<_> = data.chunks(COMPARE_FINE).map(digest::of).collect();
-                file.differing(at, &here)
+                let data = &self.primary[at as usize..end as usize];
+                let primary: Vec<_> = data
+                    .chunks(COMPARE_FINE)
+                    .map(digest::block_digest)
+                    .collect();
+                file.differing_ranges(at, &primary)
                     .into_iter()
                     .for_each(|(from, to)| self.write(from, to.min(end)));
             } else {
@@ -218,42 +226,50 @@ impl Model {
         }
     }
 
-    /// One pass over the file. True if the secondary has all of it.
-    fn pass(&mut self) -> bool {
-        let (whole, size) = (self.whole, self.here.len() as u64);
+    /// Runs one pass over the file. Returns true if the pass completed.
+    fn run_pass(&mut self) -> bool {
+        let (fully_dirty, size) = (self.fully_dirty, self.primary.len() as u64);
         let marked = || {
             self.marks
                 .iter()
                 .map(|number| (number * EXTENT, (number + 1) * EXTENT))
                 .collect()
         };
-        let mut file = File::new(
-            whole,
+        let mut file = FileSync::new(
+            fully_dirty,
             false,
             size,
-            if whole { vec![(0, size)] } else { marked() },
+            if fully_dirty {
+                vec![(0, size)]
+            } else {
+                marked()
+            },
         );
-        self.travels = if whole { Travels::Some } else { Travels::All };
-        (self.looked, self.grown) = (0, 0);
-        // Questions come after what was sent before it was listed.
-        self.arrive(usize::MAX);
+        self.replication = if fully_dirty {
+            Replication::UpToCursor
+        } else {
+            Replication::All
+        };
+        (self.examined, self.grown) = (0, 0);
+        // Queries are answered after all operations sent before the file was listed.
+        self.deliver(usize::MAX);
         let (mut ahead, mut last) = (VecDeque::new(), false);
         loop {
             while ahead.len() < 3 && !last {
-                let mut part = file.ask(
+                let mut part = file.take_part(
                     ID,
-                    PIECE * (1 + self.rng.below(4)),
-                    |at| next(&self.here, at, false),
-                    |at| next(&self.here, at, true),
+                    CHUNK * (1 + self.rng.below(4)),
+                    |at| seek(&self.primary, at, false),
+                    |at| seek(&self.primary, at, true),
                 );
-                last = part.last;
+                last = part.is_last;
                 let late = self.rng.below(5) as usize;
-                self.arrive(late);
-                // Not all is worth a question.
+                self.deliver(late);
+                // The engine sometimes skips the query.
                 if !self.rng.one_in(8) {
                     let ranges = part.ranges.iter().filter(|(from, to)| to > from);
                     ranges.for_each(|(from, to)| {
-                        part.there.enter(
+                        part.remote.record(
                             *from,
                             &self.digests(*from, to - from, COMPARE_BLOCK),
                             COMPARE_BLOCK,
@@ -262,45 +278,45 @@ impl Model {
                 }
                 ahead.push_back(part);
             }
-            file.answered(ahead.pop_front().expect("the last part ends the pass"));
+            file.begin_part(ahead.pop_front().expect("the last part completes the pass"));
             loop {
                 if self.rng.one_in(3) {
-                    self.act();
+                    self.run_random_op();
                 }
-                if self.rng.one_in(200) || whole != self.whole && !whole {
+                if self.rng.one_in(200) || fully_dirty != self.fully_dirty && !fully_dirty {
                     return false;
                 }
-                let next = file.next(self.here.len() as u64, self.cursors.get(ID));
+                let next = file.next_action(self.primary.len() as u64, self.cursors.get(ID));
                 match next {
-                    Next::Compare(range) => self.compare(&mut file, range),
-                    Next::Send(range) => self.plain(&mut file, range),
-                    Next::Refine => {
+                    NextAction::Compare(range) => self.compare(&mut file, range),
+                    NextAction::Send(range) => self.send_range(&mut file, range),
+                    NextAction::Refine => {
                         let late = self.rng.below(5) as usize;
-                        self.arrive(late);
-                        let said: Vec<_> = file
-                            .unsure
+                        self.deliver(late);
+                        let digests: Vec<_> = file
+                            .blocks_to_refine
                             .iter()
                             .map(|at| self.digests(*at, BLOCK, COMPARE_FINE))
                             .collect();
-                        file.refined(said.iter());
+                        file.add_fine_digests(digests.iter());
                     }
-                    Next::Wait => {}
-                    Next::Finish => {
-                        self.send(Op::Size(self.here.len() as u64));
+                    NextAction::Wait => {}
+                    NextAction::Finish => {
+                        self.send(Op::Size(self.primary.len() as u64));
                         self.cursors.set(ID, None);
-                        self.travels = Travels::All;
+                        self.replication = Replication::All;
                         return true;
                     }
-                    Next::Anew => return false,
+                    NextAction::Restart => return false,
                 }
                 self.cursors.set(ID, file.cursor());
-                // Each byte is compared, and once more where finer digests were asked for.
+                // Each byte is compared once, and once more if finer digests were requested.
                 assert!(
-                    self.looked <= 2 * (size.max(self.marks.len() as u64 * EXTENT) + self.grown),
+                    self.examined <= 2 * (size.max(self.marks.len() as u64 * EXTENT) + self.grown),
                     "{} of {size}",
-                    self.looked
+                    self.examined
                 );
-                if next == Next::Wait {
+                if next == NextAction::Wait {
                     break;
                 }
             }
@@ -308,62 +324,62 @@ impl Model {
     }
 }
 
-fn history(seed: u64) {
+fn run_history(seed: u64) {
     let mut rng = Rng(seed);
-    let size = rng.below(LARGEST) as usize;
+    let size = rng.below(MAX_FILE_SIZE) as usize;
     let mut model = Model {
-        here: (0..size)
+        primary: (0..size)
             .step_by(COMPARE_FINE)
             .flat_map(|at| vec![(at / COMPARE_FINE % 5) as u8; COMPARE_FINE.min(size - at)])
             .collect(),
-        there: Vec::new(),
-        flying: VecDeque::new(),
+        secondary: Vec::new(),
+        in_flight: VecDeque::new(),
         cursors: Cursors::default(),
-        travels: Travels::Nothing,
+        replication: Replication::Nothing,
         marks: BTreeSet::new(),
-        whole: rng.one_in(2),
+        fully_dirty: rng.one_in(2),
         grown: 0,
-        looked: 0,
+        examined: 0,
         rng,
     };
-    model.there.clone_from(&model.here);
+    model.secondary.clone_from(&model.primary);
     for _ in 0..3 {
-        (0..model.rng.below(12)).for_each(|_| model.act());
+        (0..model.rng.below(12)).for_each(|_| model.run_random_op());
         let mut passes = 0;
-        while !model.pass() {
+        while !model.run_pass() {
             passes += 1;
-            assert!(passes < 100, "it never ends");
+            assert!(passes < 100, "the resync does not converge");
             if model.rng.one_in(2) {
-                // The session is lost, and what was on its way.
+                // The session is lost, along with the operations in flight.
                 model.cursors.set(ID, None);
-                model.travels = Travels::Nothing;
+                model.replication = Replication::Nothing;
                 let arrived = model.rng.below(10) as usize;
-                model.arrive(arrived);
-                model.flying.clear();
-                (0..model.rng.below(5)).for_each(|_| model.act());
+                model.deliver(arrived);
+                model.in_flight.clear();
+                (0..model.rng.below(5)).for_each(|_| model.run_random_op());
             }
         }
-        model.arrive(usize::MAX);
+        model.deliver(usize::MAX);
         let differs = || {
             model
-                .here
+                .primary
                 .iter()
-                .zip(&model.there)
-                .position(|(here, there)| here != there)
+                .zip(&model.secondary)
+                .position(|(primary, secondary)| primary != secondary)
         };
         assert!(
-            model.here == model.there,
+            model.primary == model.secondary,
             "{} and {} bytes, different at {:?}",
-            model.here.len(),
-            model.there.len(),
+            model.primary.len(),
+            model.secondary.len(),
             differs()
         );
-        (model.whole, model.travels) = (false, Travels::Nothing);
+        (model.fully_dirty, model.replication) = (false, Replication::Nothing);
         model.marks.clear();
     }
 }
 
 #[test]
 fn both_files_are_equal_in_the_end() {
-    each_seed("both_files_are_equal_in_the_end", 500, history);
+    for_each_seed("both_files_are_equal_in_the_end", 500, run_history);
 }

@@ -1,11 +1,13 @@
-//! Both sides of a resync in one thread: what one sends the other applies, late or at once, and operations of an
-//! application come in between. Whether the trees are equal is judged by code that shares nothing with the engine.
+//! Runs both sides of a resync in one thread.
+//!
+//! The secondary applies operations immediately or with a lag, interleaved with application
+//! operations. The trees are compared by code that shares nothing with the engine.
 
-pub(crate) mod act;
-mod border;
 pub(crate) mod compare;
+mod exclusions;
 mod file;
 pub(crate) mod pair;
 mod random;
-mod stories;
+mod scenarios;
 mod tmpfile;
+pub(crate) mod workload;

@@ -1,14 +1,14 @@
-//! Two replicas, and an ordered stream between them that is a queue.
+//! Two replicas connected by an in-memory queue that stands in for the ordered stream.
 
-use super::compare::{differences_but, unlock};
+use super::compare::{clear_flags, differences_excluding};
 use crate::activity_log::{ActivityLog, DirtySet, Limits};
 use crate::apply::remote::{ApplyError, Incoming, apply};
-use crate::apply::{Done, Exclude, HIDDEN, Ongoing, ReplicationSink, Volume};
-use crate::id::{ObjectId, Seq, Stamp};
+use crate::apply::{Completion, Exclude, META_DIR, ReplicatedDir, ReplicationSink, ResyncState};
+use crate::id::{ObjectId, Seq, Timestamp};
 use crate::objects::Objects;
-use crate::op::{Answer, Op, Query, Question, Said};
-use crate::resync::source::{BulkChannel, ResyncError, ResyncStream, Sync};
-use crate::resync::target::Target;
+use crate::op::{Op, Query, QueryRequest, QueryResponse, QueryResult};
+use crate::resync::source::{BulkChannel, ResyncError, ResyncSource, ResyncStream};
+use crate::resync::target::ResyncTarget;
 use crate::resync::{Plan, Progress, digest};
 use crate::verify;
 use parking_lot::Mutex;
@@ -19,13 +19,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// An operation on its way.
-struct Flying {
+/// An operation in flight.
+struct QueuedOp {
     kind: u8,
     flags: u8,
     object: ObjectId,
     offset: u64,
-    mtime: Stamp,
+    mtime: Timestamp,
     aux: u32,
     body: Vec<u8>,
     payload: Vec<u8>,
@@ -33,29 +33,30 @@ struct Flying {
 
 #[derive(Default)]
 struct State {
-    /// None: alone. Some: syncing, in this session.
+    /// The epoch of the running resync, or `None` if there is none.
     session: Option<u32>,
     mirror: bool,
     seq: Seq,
-    /// Highest number given when the session began.
-    before: Seq,
+    /// The highest sequence number assigned before the session started.
+    session_start: Seq,
     applied: Seq,
-    queue: VecDeque<Flying>,
-    target: Option<Target>,
+    queue: VecDeque<QueuedOp>,
+    target: Option<ResyncTarget>,
     error: Option<ApplyError>,
     sent: u64,
     kinds: std::collections::BTreeMap<u8, u64>,
-    /// The connection ends when this number has been given.
+    /// The connection fails once this sequence number has been assigned.
     cut_at: Option<Seq>,
-    /// The primary let the secondary go.
-    parted: bool,
+    /// Whether the primary has disconnected the secondary.
+    disconnected: bool,
 }
 
-/// The connection, and the secondary behind it.
+/// The simulated connection and the secondary behind it.
 pub struct Pipe {
     state: Mutex<State>,
-    there: Mutex<Arc<Volume>>,
-    /// Every so many operations the queue is applied; what is asked is applied in any case.
+    secondary: Mutex<Arc<ReplicatedDir>>,
+    /// The number of operations that may be queued before they are applied. A query always applies
+    /// the operations that precede it.
     pub lag: AtomicU64,
 }
 
@@ -69,7 +70,7 @@ impl Pipe {
         state.seq += 1;
         state.sent += (op.body.len() + op.payload.len() + 80) as u64;
         *state.kinds.entry(op.kind).or_default() += 1;
-        state.queue.push_back(Flying {
+        state.queue.push_back(QueuedOp {
             kind: op.kind,
             flags: op.flags,
             object: op.object,
@@ -87,8 +88,8 @@ impl Pipe {
     }
 
     fn apply_to(&self, state: &mut State, seq: Seq) {
-        let there = self.there.lock().clone();
-        let objects = &there.objects;
+        let secondary = self.secondary.lock().clone();
+        let objects = &secondary.objects;
         while state.applied < seq && state.error.is_none() {
             let Some(op) = state.queue.pop_front() else {
                 break;
@@ -116,8 +117,8 @@ impl Pipe {
                 );
             }
             let outcome = match (op.kind, &mut state.target) {
-                (30..=34 | 36, Some(target)) => target.step(objects, &op),
-                (_, Some(target)) => target.live(objects, &op).map(drop),
+                (30..=34 | 36, Some(target)) => target.apply_resync_op(objects, &op),
+                (_, Some(target)) => target.apply_live(objects, &op).map(drop),
                 (_, None) => apply(objects, &op).map(drop),
             };
             state.error = outcome.err();
@@ -136,14 +137,14 @@ impl ResyncStream for Arc<Pipe> {
         Some(state.seq)
     }
 
-    fn push_out(&self) -> bool {
+    fn flush_pending(&self) -> bool {
         let state = self.state.lock();
         state.error.is_none() && state.cut_at.is_none_or(|cut| state.seq < cut)
     }
 
-    fn given(&self) -> Seq {
+    fn last_seq(&self) -> Seq {
         let state = self.state.lock();
-        if state.seq == state.before {
+        if state.seq == state.session_start {
             0
         } else {
             state.seq
@@ -156,17 +157,21 @@ impl ResyncStream for Arc<Pipe> {
         state.error.is_none()
     }
 
-    fn runs(&self, epoch: u32) -> bool {
+    fn is_session_active(&self, epoch: u32) -> bool {
         self.state.lock().session == Some(epoch)
     }
 }
 
 impl ReplicationSink for Pipe {
-    fn submit<'a>(&self, done: Done, make: &dyn Fn(Option<u32>) -> Option<Op<'a>>) -> Seq {
+    fn submit<'a>(
+        &self,
+        done: Completion,
+        build_op: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
+    ) -> Seq {
         let mut state = self.state.lock();
         let op = match (state.session, state.mirror) {
-            (Some(epoch), _) => make(Some(epoch)),
-            (None, true) => make(None),
+            (Some(epoch), _) => build_op(Some(epoch)),
+            (None, true) => build_op(None),
             (None, false) => None,
         };
         if let Some(op) = op {
@@ -178,146 +183,154 @@ impl ReplicationSink for Pipe {
         seq
     }
 
-    fn part(&self, _: &str, _: &'static str) {
+    fn disconnect(&self, _: &str, _: &'static str) {
         let mut state = self.state.lock();
         let seq = state.seq;
         if state.mirror {
             self.apply_to(&mut state, seq);
         }
-        state.parted |= state.mirror || state.session.is_some();
+        state.disconnected |= state.mirror || state.session.is_some();
         (state.session, state.mirror) = (None, false);
     }
 
-    fn stable(&self) -> bool {
+    fn acks_are_durable(&self) -> bool {
         false
     }
 }
 
-/// The bulk connection: what is asked is answered when it is received, or when it is sent.
-struct Questions<'a> {
+/// The simulated bulk connection. A query is evaluated when it is sent, and the response is queued.
+struct TestBulkChannel<'a> {
     pipe: &'a Pipe,
-    answers: VecDeque<Answer>,
-    asked: &'a Cell<u64>,
+    responses: VecDeque<QueryResponse>,
+    query_count: &'a Cell<u64>,
 }
 
-impl BulkChannel for Questions<'_> {
+impl BulkChannel for TestBulkChannel<'_> {
     fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
-        self.asked.set(self.asked.get() + 1);
+        self.query_count.set(self.query_count.get() + 1);
         let mut state = self.pipe.state.lock();
-        // The secondary counts what it has applied in this session.
+        // The secondary only counts operations that it applied in this session.
         assert!(
-            after == 0 || after > state.before,
-            "operation {after} is no operation of this session: the secondary waits for ever"
+            after == 0 || after > state.session_start,
+            "operation {after} does not belong to this session, so the secondary would wait forever"
         );
         self.pipe.apply_to(&mut state, after);
         if state.error.is_some() {
-            return Err("the secondary is gone".into());
+            return Err("the secondary has failed".into());
         }
-        let there = self.pipe.there.lock().clone();
-        let objects = &there.objects;
-        let said = match &query.question {
-            Question::Digests { block, pieces } => {
-                Said::Digests(digest::answer_from(objects, false, *block, pieces))
+        let secondary = self.pipe.secondary.lock().clone();
+        let objects = &secondary.objects;
+        let result = match &query.request {
+            QueryRequest::Digests { block, ranges } => {
+                QueryResult::Digests(digest::compute_digests(objects, false, *block, ranges))
             }
-            Question::Stats(ids) => Said::Stats(digest::stats(objects, ids)),
-            Question::PreserveModified { .. } => return Err("requires an engine".into()),
-            Question::Made => {
-                let owed = state.target.as_ref().map(|target| target.owed.clone());
-                Said::Made(owed.map(|owed| owed.lock().tell()).unwrap_or_default())
+            QueryRequest::Stats(ids) => QueryResult::Stats(digest::stat_files(objects, ids)),
+            QueryRequest::PreserveModified { .. } => return Err("requires an engine".into()),
+            QueryRequest::Created => {
+                let pending = state.target.as_ref().map(|target| target.pending.clone());
+                QueryResult::Created(
+                    pending
+                        .map(|pending| pending.lock().take_unreported())
+                        .unwrap_or_default(),
+                )
             }
-            Question::Marks(_) | Question::Preserve(_) => {
-                return Err("nobody asks that here".into());
+            QueryRequest::Marks(_) | QueryRequest::Preserve(_) => {
+                return Err("this query is not supported by the test pair".into());
             }
-            Question::Details(ids) => Said::Details(verify::details(objects, ids)),
-            Question::Entries { dir, after } => {
-                Said::Entries(verify::entries(objects, *dir, after))
+            QueryRequest::Details(ids) => {
+                QueryResult::Details(verify::details_response(objects, ids))
             }
-            Question::Blocks {
+            QueryRequest::Entries { dir, after } => {
+                QueryResult::Entries(verify::entries_response(objects, *dir, after))
+            }
+            QueryRequest::Blocks {
                 direct,
                 block,
-                pieces,
-            } => Said::Blocks(digest::answer_from(objects, *direct, *block, pieces)),
-            Question::Data(id, from) => Said::Data(verify::data(objects, *id, *from)),
+                ranges,
+            } => QueryResult::Blocks(digest::compute_digests(objects, *direct, *block, ranges)),
+            QueryRequest::Data(id, from) => {
+                QueryResult::Data(verify::data_response(objects, *id, *from))
+            }
         };
-        self.answers.push_back(Answer {
+        self.responses.push_back(QueryResponse {
             number: query.number,
-            said,
+            result,
         });
         Ok(())
     }
 
-    fn receive(&mut self) -> Result<Answer, String> {
-        self.answers
+    fn receive(&mut self) -> Result<QueryResponse, String> {
+        self.responses
             .pop_front()
-            .ok_or_else(|| "nothing was asked".into())
+            .ok_or_else(|| "no query is pending".into())
     }
 }
 
-/// What a session did.
+/// Statistics of one session.
 #[derive(Debug, Default)]
-pub struct Figures {
-    /// Bytes in the ordered stream.
+pub struct SessionStats {
+    /// Bytes sent on the ordered stream.
     pub sent: u64,
-    /// Bytes of content.
+    /// Bytes of file content sent.
     pub content: u64,
-    pub questions: u64,
-    /// Operations that did not fit.
+    pub queries: u64,
+    /// The number of operations that did not match the secondary's tree.
     pub mismatches: u64,
-    /// Operations by kind.
+    /// The number of operations of each kind.
     pub kinds: std::collections::BTreeMap<u8, u64>,
 }
 
 impl Drop for Pair {
     fn drop(&mut self) {
-        [&self.root_here, &self.root_there]
+        [&self.primary_root, &self.secondary_root]
             .into_iter()
-            .for_each(|root| unlock(root));
+            .for_each(|root| clear_flags(root));
     }
 }
 
-/// Two replicas.
+/// A primary and a secondary replica.
 pub struct Pair {
     _temp: tempfile::TempDir,
-    pub here: Arc<Volume>,
-    pub there: Arc<Volume>,
+    pub primary: Arc<ReplicatedDir>,
+    pub secondary: Arc<ReplicatedDir>,
     pub pipe: Arc<Pipe>,
-    pub root_here: PathBuf,
-    pub root_there: PathBuf,
+    pub primary_root: PathBuf,
+    pub secondary_root: PathBuf,
     slots: usize,
     exclude: Exclude,
     epoch: u32,
-    /// What was known to both last.
+    /// The ID high-water mark when both replicas were last in sync.
     pub floor: ObjectId,
 }
 
-fn replica(
+fn create_replica(
     root: &std::path::Path,
     sink: Option<Arc<dyn ReplicationSink>>,
     slots: usize,
     exclude: &Exclude,
-) -> Arc<Volume> {
-    let hidden = root.join(HIDDEN);
-    std::fs::create_dir_all(&hidden).unwrap();
+) -> Arc<ReplicatedDir> {
+    let meta_dir = root.join(META_DIR);
+    std::fs::create_dir_all(&meta_dir).unwrap();
     let dir = rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
     let activity_log = ActivityLog::create(
-        rustix::fs::open(&hidden, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap(),
+        rustix::fs::open(&meta_dir, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap(),
         Limits { slots },
     );
-    let ongoing = Ongoing::default();
-    ongoing.nameless.store(true, SeqCst);
+    let resync_state = ResyncState::default();
+    resync_state.supports_staging.store(true, SeqCst);
     let objects = Objects::new(dir).unwrap();
     if sink.is_none() {
-        objects.settle(open(&hidden)).unwrap();
+        objects.init_unnamed_dir(open(&meta_dir)).unwrap();
     }
-    Arc::new(Volume {
+    Arc::new(ReplicatedDir {
         writeback_error: Default::default(),
         objects,
         exclude: exclude.clone(),
         activity_log: Some(Arc::new(activity_log.unwrap())),
         sink,
-        arrivals: Default::default(),
+        resync_queue: Default::default(),
         cursors: Default::default(),
-        ongoing,
+        resync_state,
     })
 }
 
@@ -325,28 +338,28 @@ fn open(dir: &std::path::Path) -> rustix::fd::OwnedFd {
     rustix::fs::open(dir, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
 }
 
-/// Nothing is marked any more.
-fn clean(activity_log: &ActivityLog, seq: Seq, floor: ObjectId) {
-    activity_log.in_sync(seq);
-    for _ in 0..crate::limits::JOURNAL_IDLE_CUTS + 2 {
-        activity_log.cut(floor);
-        activity_log.stable(u64::MAX).unwrap();
+/// Clears all dirty regions of `activity_log`.
+fn clear_activity_log(activity_log: &ActivityLog, seq: Seq, floor: ObjectId) {
+    activity_log.set_in_sync(seq);
+    for _ in 0..crate::limits::ACTIVITY_LOG_IDLE_CUTS + 2 {
+        activity_log.end_epoch(floor);
+        activity_log.advance_stable(u64::MAX).unwrap();
     }
-    activity_log.alone();
+    activity_log.set_out_of_sync();
     assert!(
-        activity_log.dirty().is_empty() && activity_log.dirty().birth_floor == floor,
+        activity_log.dirty().is_empty() && activity_log.dirty().id_high_water == floor,
         "{:?}",
         activity_log.dirty()
     );
 }
 
 impl Pair {
-    /// Two empty directories; the activity logs hold `slots` marks before they get coarse.
+    /// Creates two empty replicas whose activity logs have `slots` slots.
     pub fn new(slots: usize) -> Pair {
         Pair::excluding(slots, &[])
     }
 
-    /// The same where these patterns stay local.
+    /// Like [`Pair::new`], with `patterns` excluded from replication.
     pub fn excluding(slots: usize, patterns: &[&str]) -> Pair {
         testbed::require_root();
         let exclude = Exclude::new(
@@ -357,28 +370,28 @@ impl Pair {
         )
         .unwrap();
         let temp = tempfile::tempdir().unwrap();
-        let (root_here, root_there) = (temp.path().join("here"), temp.path().join("there"));
-        std::fs::create_dir(&root_here).unwrap();
-        std::fs::create_dir(&root_there).unwrap();
-        let there = replica(&root_there, None, slots, &Exclude::default());
+        let (primary_root, secondary_root) = (temp.path().join("here"), temp.path().join("there"));
+        std::fs::create_dir(&primary_root).unwrap();
+        std::fs::create_dir(&secondary_root).unwrap();
+        let secondary = create_replica(&secondary_root, None, slots, &Exclude::default());
         let pipe = Arc::new(Pipe {
             state: Mutex::default(),
-            there: Mutex::new(there.clone()),
+            secondary: Mutex::new(secondary.clone()),
             lag: AtomicU64::new(0),
         });
-        let here = replica(
-            &root_here,
+        let primary = create_replica(
+            &primary_root,
             Some(pipe.clone()),
             slots,
-            &exclude.beneath(&root_here),
+            &exclude.rooted_at(&primary_root),
         );
         Pair {
             _temp: temp,
-            here,
-            there,
+            primary,
+            secondary,
             pipe,
-            root_here,
-            root_there,
+            primary_root,
+            secondary_root,
             slots,
             exclude,
             epoch: 0,
@@ -386,45 +399,46 @@ impl Pair {
         }
     }
 
-    fn activity_log(volume: &Volume) -> &ActivityLog {
+    fn activity_log(volume: &ReplicatedDir) -> &ActivityLog {
         volume.activity_log.as_ref().unwrap()
     }
 
-    /// The marks of both.
+    /// Returns a resync plan from the dirty regions of both replicas.
     pub fn plan(&self) -> Plan {
         let mut plan = Plan::changed(
-            &Self::activity_log(&self.here).dirty(),
-            &Self::activity_log(&self.there).dirty(),
+            &Self::activity_log(&self.primary).dirty(),
+            &Self::activity_log(&self.secondary).dirty(),
         );
         plan.dirty = plan.dirty.union(&DirtySet::new([], self.floor));
         plan
     }
 
-    /// The secondary was a primary meanwhile: what it named by itself counts no more.
-    pub fn forget_there(&self) {
-        self.there.objects.forget_above(self.floor).unwrap();
+    /// Discards the IDs that the secondary assigned while it acted as a primary.
+    pub fn forget_secondary_ids(&self) {
+        self.secondary.objects.forget_above(self.floor).unwrap();
     }
 
-    /// One session: `between` happens whenever it can; the connection ends after `cut` operations.
-    pub fn session(
+    /// Runs one resync session. `between` is called at every interleaving point, and the connection
+    /// fails after `cut` operations.
+    pub fn run_session(
         &mut self,
         plan: Plan,
         between: &dyn Fn(),
         cut: Option<u64>,
-    ) -> Result<Figures, ResyncError> {
+    ) -> Result<SessionStats, ResyncError> {
         self.epoch += 1;
-        let hidden = rustix::fs::open(
-            self.root_there.join(HIDDEN),
+        let meta_dir = rustix::fs::open(
+            self.secondary_root.join(META_DIR),
             OFlags::RDONLY | OFlags::DIRECTORY,
             Mode::empty(),
         )
         .unwrap();
-        self.there.objects.take_nameless().unwrap();
-        let target = Target::new(
-            &self.there.objects,
-            &hidden,
-            self.exclude.beneath(&self.root_there),
-            self.there.activity_log.clone(),
+        self.secondary.objects.reset_staging_dir().unwrap();
+        let target = ResyncTarget::new(
+            &self.secondary.objects,
+            &meta_dir,
+            self.exclude.rooted_at(&self.secondary_root),
+            self.secondary.activity_log.clone(),
         )
         .unwrap();
         {
@@ -433,7 +447,7 @@ impl Pair {
             *state = State {
                 session: Some(self.epoch),
                 seq,
-                before: seq,
+                session_start: seq,
                 applied: seq,
                 target: Some(target),
                 cut_at: cut.map(|cut| seq + cut),
@@ -441,16 +455,16 @@ impl Pair {
             };
         }
         let progress = Progress::default();
-        let asked = Cell::new(0);
-        let mut questions = Questions {
+        let query_count = Cell::new(0);
+        let mut channel = TestBulkChannel {
             pipe: &self.pipe,
-            answers: VecDeque::new(),
-            asked: &asked,
+            responses: VecDeque::new(),
+            query_count: &query_count,
         };
-        let mut sync = Sync::new(&self.here, &self.pipe, &progress, self.epoch, plan, 0);
-        sync.between = Some(between);
+        let mut sync = ResyncSource::new(&self.primary, &self.pipe, &progress, self.epoch, plan, 0);
+        sync.unlocked_hook = Some(between);
         let finish = || {
-            if !self.here.arrivals.lock().is_empty() {
+            if !self.primary.resync_queue.lock().is_empty() {
                 return false;
             }
             let mut state = self.pipe.state.lock();
@@ -460,125 +474,138 @@ impl Pair {
             (state.session, state.mirror) = (None, true);
             true
         };
-        let outcome = sync.run(&mut questions, finish);
+        let outcome = sync.run(&mut channel, finish);
         let mut state = self.pipe.state.lock();
         let seq = state.seq;
-        let mut figures = Figures {
+        let mut stats = SessionStats {
             sent: state.sent,
             content: progress.bytes.2.load(SeqCst),
-            questions: asked.get(),
+            queries: query_count.get(),
             kinds: state.kinds.clone(),
-            ..Figures::default()
+            ..SessionStats::default()
         };
-        if let Err(why) = outcome {
+        if let Err(err) = outcome {
             if let Some(error) = state.error.take() {
-                panic!("the secondary cannot apply: {error}");
+                panic!("the secondary failed to apply an operation: {error}");
             }
-            // What was on its way is lost.
+            // The operations in flight are lost.
             *state = State {
                 seq,
                 applied: seq,
-                parted: state.parted,
+                disconnected: state.disconnected,
                 ..State::default()
             };
-            return Err(why);
+            return Err(err);
         }
         self.pipe.apply_to(&mut state, seq);
         assert!(state.error.is_none(), "{:?}", state.error);
         let target = state.target.take().unwrap();
-        figures.mismatches = target.mismatches;
-        target.done(&self.there.objects).unwrap().wait().unwrap();
+        stats.mismatches = target.mismatches;
+        target
+            .complete(&self.secondary.objects)
+            .unwrap()
+            .wait()
+            .unwrap();
         drop(state);
-        self.floor = ObjectId(self.here.objects.table.birth_floor().0 - 1);
-        clean(Self::activity_log(&self.here), seq, self.floor);
-        let hidden = rustix::fs::open(
-            self.root_there.join(HIDDEN),
+        self.floor = ObjectId(self.primary.objects.table.next_id().0 - 1);
+        clear_activity_log(Self::activity_log(&self.primary), seq, self.floor);
+        let meta_dir = rustix::fs::open(
+            self.secondary_root.join(META_DIR),
             OFlags::RDONLY | OFlags::DIRECTORY,
             Mode::empty(),
         )
         .unwrap();
-        // As a secondary that is in sync has it.
+        // Give the secondary the empty activity log that it has when in sync.
         let activity_log =
-            Arc::new(ActivityLog::create(hidden, Limits { slots: self.slots }).unwrap());
-        clean(&activity_log, seq, self.floor);
-        self.set_journal_there(activity_log);
-        Ok(figures)
+            Arc::new(ActivityLog::create(meta_dir, Limits { slots: self.slots }).unwrap());
+        clear_activity_log(&activity_log, seq, self.floor);
+        self.restart_secondary(activity_log);
+        Ok(stats)
     }
 
-    /// Asks the secondary of a mirror.
-    pub fn asking<T>(&self, act: impl FnOnce(&Arc<Pipe>, &mut dyn BulkChannel) -> T) -> T {
-        let asked = Cell::new(0);
-        let mut questions = Questions {
+    /// Runs `query` with a bulk connection to the secondary of a mirror.
+    pub fn with_bulk_channel<T>(
+        &self,
+        query: impl FnOnce(&Arc<Pipe>, &mut dyn BulkChannel) -> T,
+    ) -> T {
+        let query_count = Cell::new(0);
+        let mut channel = TestBulkChannel {
             pipe: &self.pipe,
-            answers: VecDeque::new(),
-            asked: &asked,
+            responses: VecDeque::new(),
+            query_count: &query_count,
         };
-        act(&self.pipe, &mut questions)
+        query(&self.pipe, &mut channel)
     }
 
-    fn set_journal_there(&mut self, activity_log: Arc<ActivityLog>) {
-        // As after a restart: only what the table keeps is known.
-        let objects = Objects::new(rustix::io::dup(self.there.objects.root()).unwrap()).unwrap();
-        let old = &self.there.objects;
-        old.write_old_times(0);
-        for (id, _) in old.table.known_in(ObjectId::ROOT, ObjectId(u64::MAX)) {
+    fn restart_secondary(&mut self, activity_log: Arc<ActivityLog>) {
+        // As after a restart, only the state in the object table survives.
+        let objects =
+            Objects::new(rustix::io::dup(self.secondary.objects.root()).unwrap()).unwrap();
+        let old = &self.secondary.objects;
+        old.write_pending_mtimes(0);
+        for (id, _) in old
+            .table
+            .objects_in_range(ObjectId::ROOT, ObjectId(u64::MAX))
+        {
             objects.table.insert(id, old.table.get(id).unwrap());
         }
-        // A promoted node assigns IDs above the floor (`node/primary.rs`). The highest ID that it
-        // knows can be lower, because unnamed files have IDs but are not replicated.
-        objects.table.reserve(ObjectId(self.floor.0 + 1));
-        objects.settle(open(&self.root_there.join(HIDDEN))).unwrap();
-        objects.take_nameless().unwrap();
+        // A promoted node assigns IDs above the high-water mark (`node/primary.rs`). The highest ID
+        // that it knows can be lower, because unnamed files have IDs but are not replicated.
+        objects.table.reserve_ids_below(ObjectId(self.floor.0 + 1));
+        objects
+            .init_unnamed_dir(open(&self.secondary_root.join(META_DIR)))
+            .unwrap();
+        objects.reset_staging_dir().unwrap();
         objects
             .has_leftovers
             .store(!self.exclude.is_empty(), SeqCst);
-        let there = Arc::new(Volume {
+        let secondary = Arc::new(ReplicatedDir {
             writeback_error: Default::default(),
             objects,
             exclude: Exclude::default(),
             activity_log: Some(activity_log),
             sink: None,
-            arrivals: Default::default(),
+            resync_queue: Default::default(),
             cursors: Default::default(),
-            ongoing: Default::default(),
+            resync_state: Default::default(),
         });
-        *self.pipe.there.lock() = there.clone();
-        self.there = there;
+        *self.pipe.secondary.lock() = secondary.clone();
+        self.secondary = secondary;
     }
 
-    /// Whether the primary has let the secondary go since this was asked last.
-    pub fn was_let_go(&self) -> bool {
-        std::mem::take(&mut self.pipe.state.lock().parted)
+    /// Returns true if the primary has disconnected the secondary since the last call.
+    pub fn take_disconnected(&self) -> bool {
+        std::mem::take(&mut self.pipe.state.lock().disconnected)
     }
 
-    /// The connection is lost; both know it.
-    pub fn part(&self) {
+    /// Applies the queued operations and disconnects the replicas.
+    pub fn disconnect_replicas(&self) {
         let mut state = self.pipe.state.lock();
         let seq = state.seq;
         self.pipe.apply_to(&mut state, seq);
         assert!(
             state.error.is_none(),
-            "a mirror that cannot apply: {:?}",
+            "the secondary failed to apply a mirrored operation: {:?}",
             state.error
         );
         state.mirror = false;
     }
 
-    /// What differs between the trees.
+    /// Returns the differences between the trees.
     pub fn differences(&self) -> Vec<String> {
-        self.here.objects.write_old_times(0);
-        self.there.objects.write_old_times(0);
-        differences_but(&self.exclude, &self.root_here, &self.root_there)
+        self.primary.objects.write_pending_mtimes(0);
+        self.secondary.objects.write_pending_mtimes(0);
+        differences_excluding(&self.exclude, &self.primary_root, &self.secondary_root)
     }
 
-    pub fn must_be_equal(&self, what: &str) {
+    pub fn assert_equal(&self, context: &str) {
         let lines = self.differences();
-        assert!(lines.is_empty(), "{what}:\n{}", lines.join("\n"));
-        let hidden = self.root_there.join(HIDDEN);
+        assert!(lines.is_empty(), "{context}:\n{}", lines.join("\n"));
+        let meta_dir = self.secondary_root.join(META_DIR);
         assert_eq!(
-            std::fs::read_dir(hidden.join("parked")).unwrap().count(),
+            std::fs::read_dir(meta_dir.join("parked")).unwrap().count(),
             0,
-            "{what}: something is left parked"
+            "{context}: parked objects remain"
         );
     }
 }

@@ -1,12 +1,14 @@
-//! Random histories: changes on one side or both while they are apart, sessions that break off, an application that
-//! goes on meanwhile. `UNDERSTUDY_SEED` repeats one, `UNDERSTUDY_SEEDS` says how many are tried.
+//! Random histories with changes on one or both disconnected replicas, interrupted sessions, and
+//! application activity during a resync.
+//!
+//! `UNDERSTUDY_SEED` repeats one history, and `UNDERSTUDY_SEEDS` sets the number of histories.
 
-use super::act::{Actor, Rng};
 use super::pair::Pair;
+use super::workload::{Rng, Workload};
 use crate::resync::Plan;
 use std::sync::atomic::Ordering::SeqCst;
 
-fn seeds(usual: u64) -> Vec<u64> {
+fn seeds(default_count: u64) -> Vec<u64> {
     let number = |name: &str| {
         std::env::var(name)
             .ok()
@@ -14,24 +16,25 @@ fn seeds(usual: u64) -> Vec<u64> {
     };
     match number("UNDERSTUDY_SEED") {
         Some(seed) => vec![seed],
-        None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(testbed::cases_for_tier(usual))).collect(),
+        None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(testbed::cases_for_tier(default_count)))
+            .collect(),
     }
 }
 
-/// What happens in a history.
+/// The features enabled in a history.
 #[derive(Clone, Copy)]
-struct Shape {
-    live: bool,
-    surplus: bool,
-    breaks: bool,
-    /// What stays on its node: names cross that border all the time.
+struct Scenario {
+    live_ops: bool,
+    secondary_changes: bool,
+    interruptions: bool,
+    /// Exclusion patterns, chosen so that renames frequently cross the boundary.
     exclude: &'static [&'static str],
 }
 
-/// Tells what was done, where something went wrong.
-struct Story(std::rc::Rc<std::cell::RefCell<Vec<String>>>);
+/// Prints the recorded operations if the test panics.
+struct HistoryPrinter(std::rc::Rc<std::cell::RefCell<Vec<String>>>);
 
-impl Drop for Story {
+impl Drop for HistoryPrinter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.0.borrow().join("\n"));
@@ -39,95 +42,102 @@ impl Drop for Story {
     }
 }
 
-fn history(seed: u64, shape: Shape) {
+fn run_history(seed: u64, scenario: Scenario) {
     let mut rng = Rng(seed);
     let slots = [16, 64, 1024][rng.below(3) as usize];
-    let mut pair = Pair::excluding(slots, shape.exclude);
-    let here = Actor::new(&pair.root_here, rng.number());
-    let there = Actor {
-        done: here.done.clone(),
-        ..Actor::new(&pair.root_there, rng.number())
+    let mut pair = Pair::excluding(slots, scenario.exclude);
+    let primary = Workload::new(&pair.primary_root, rng.next_u64());
+    let secondary = Workload {
+        history: primary.history.clone(),
+        ..Workload::new(&pair.secondary_root, rng.next_u64())
     };
-    let _story = Story(here.done.clone());
-    let note = |text: String| here.done.borrow_mut().push(text);
-    (0..rng.below(60)).for_each(|_| here.act(&pair.here));
-    let mut lacking = false;
+    let _printer = HistoryPrinter(primary.history.clone());
+    let note = |text: String| primary.history.borrow_mut().push(text);
+    (0..rng.below(60)).for_each(|_| primary.run_random_op(&pair.primary));
+    let mut secondary_changed = false;
     let mut plan = Plan::everything();
     plan.hash = rng.one_in(2);
     for session in 0..1 + rng.below(4) {
         note(format!(
-            "session {session}, marks: {}",
+            "session {session}, dirty regions: {}",
             pair.plan().dirty.len()
         ));
         pair.pipe
             .lag
             .store([0, 3, 50][rng.below(3) as usize], SeqCst);
         loop {
-            let cut = (shape.breaks && rng.one_in(2)).then(|| rng.below(60));
-            let volume = pair.here.clone();
-            let live = std::cell::RefCell::new(Rng(rng.number()));
+            let cut = (scenario.interruptions && rng.one_in(2)).then(|| rng.below(60));
+            let volume = pair.primary.clone();
+            let live = std::cell::RefCell::new(Rng(rng.next_u64()));
             let between = || {
-                if shape.live && live.borrow_mut().one_in(3) {
+                if scenario.live_ops && live.borrow_mut().one_in(3) {
                     note("live:".into());
-                    here.act(&volume);
+                    primary.run_random_op(&volume);
                 }
             };
-            let outcome = pair.session(
+            let outcome = pair.run_session(
                 std::mem::replace(&mut plan, Plan::everything()),
                 &between,
                 cut,
             );
             drop(volume);
             match outcome {
-                Ok(figures) => {
-                    // Nothing is missing there unless a session broke off, or something was removed there.
-                    let whole = !shape.breaks && !lacking && shape.exclude.is_empty();
-                    assert!(!whole || figures.mismatches == 0, "{figures:?}");
-                    // The mirror takes a few more.
-                    (0..rng.below(5)).for_each(|_| here.act(&pair.here));
-                    if !pair.was_let_go() {
+                Ok(stats) => {
+                    // Mismatches are expected only after an interrupted session or a change on the
+                    // secondary.
+                    let expect_no_mismatch = !scenario.interruptions
+                        && !secondary_changed
+                        && scenario.exclude.is_empty();
+                    assert!(!expect_no_mismatch || stats.mismatches == 0, "{stats:?}");
+                    // Run a few more operations while the pair is in sync.
+                    (0..rng.below(5)).for_each(|_| primary.run_random_op(&pair.primary));
+                    if !pair.take_disconnected() {
                         break;
                     }
-                    note("let go".into());
+                    note("secondary disconnected".into());
                     plan = pair.plan();
                 }
-                Err(why) => {
+                Err(err) => {
                     assert!(
-                        cut.is_some() || pair.was_let_go(),
-                        "the session ended: {why}"
+                        cut.is_some() || pair.take_disconnected(),
+                        "the session failed: {err}"
                     );
-                    note(format!("broke off: {why}"));
+                    note(format!("interrupted: {err}"));
                     plan = pair.plan();
                 }
             }
         }
-        pair.part();
-        pair.must_be_equal("after the session");
-        note("apart".into());
-        (0..rng.below(40)).for_each(|_| here.act(&pair.here));
-        lacking = shape.surplus && rng.one_in(2);
-        if lacking {
-            note("the other one, too:".into());
-            (0..rng.below(25)).for_each(|_| there.act(&pair.there));
-            pair.forget_there();
+        pair.disconnect_replicas();
+        pair.assert_equal("after the session");
+        note("disconnected".into());
+        (0..rng.below(40)).for_each(|_| primary.run_random_op(&pair.primary));
+        secondary_changed = scenario.secondary_changes && rng.one_in(2);
+        if secondary_changed {
+            note("on the secondary:".into());
+            (0..rng.below(25)).for_each(|_| secondary.run_random_op(&pair.secondary));
+            pair.forget_secondary_ids();
         }
         plan = pair.plan();
     }
 }
 
-/// Tells which seed repeats a history that went wrong.
-pub fn each_seed(what: &str, usual: u64, history: impl Fn(u64) + std::panic::RefUnwindSafe) {
-    for seed in seeds(usual) {
-        let told = std::panic::catch_unwind(|| history(seed));
-        if let Err(panic) = told {
-            eprintln!("{what}: repeat with UNDERSTUDY_SEED={seed}");
+/// Runs `history` for each seed and prints the seed of a failing run.
+pub fn for_each_seed(
+    test_name: &str,
+    default_count: u64,
+    history: impl Fn(u64) + std::panic::RefUnwindSafe,
+) {
+    for seed in seeds(default_count) {
+        let result = std::panic::catch_unwind(|| history(seed));
+        if let Err(panic) = result {
+            eprintln!("{test_name}: repeat with UNDERSTUDY_SEED={seed}");
             std::panic::resume_unwind(panic);
         }
     }
 }
 
-fn run(what: &str, usual: u64, shape: Shape) {
-    each_seed(what, usual, |seed| history(seed, shape));
+fn run(test_name: &str, default_count: u64, scenario: Scenario) {
+    for_each_seed(test_name, default_count, |seed| run_history(seed, scenario));
 }
 
 #[test]
@@ -135,10 +145,10 @@ fn changes_on_one_side() {
     run(
         "changes_on_one_side",
         500,
-        Shape {
-            live: false,
-            surplus: false,
-            breaks: false,
+        Scenario {
+            live_ops: false,
+            secondary_changes: false,
+            interruptions: false,
             exclude: &[],
         },
     );
@@ -149,71 +159,73 @@ fn changes_on_both_sides() {
     run(
         "changes_on_both_sides",
         500,
-        Shape {
-            live: false,
-            surplus: true,
-            breaks: false,
+        Scenario {
+            live_ops: false,
+            secondary_changes: true,
+            interruptions: false,
             exclude: &[],
         },
     );
 }
 
 #[test]
-fn an_application_that_goes_on() {
+fn application_runs_during_resync() {
     run(
-        "an_application_that_goes_on",
+        "application_runs_during_resync",
         500,
-        Shape {
-            live: true,
-            surplus: true,
-            breaks: false,
+        Scenario {
+            live_ops: true,
+            secondary_changes: true,
+            interruptions: false,
             exclude: &[],
         },
     );
 }
 
 #[test]
-fn sessions_that_break_off() {
+fn interrupted_sessions_converge() {
     run(
-        "sessions_that_break_off",
+        "interrupted_sessions_converge",
         500,
-        Shape {
-            live: true,
-            surplus: true,
-            breaks: true,
+        Scenario {
+            live_ops: true,
+            secondary_changes: true,
+            interruptions: true,
             exclude: &[],
         },
     );
 }
 
-/// Files, trees and links get names that are excluded, and lose them. What was saved as `x.tmp` and renamed to `x` was refused,
-/// and what lay in a directory that was excluded by its name never reached the other node.
+/// Regression test for files, trees and links that move to and from excluded names. Renaming
+/// `x.tmp` to `x` was refused, and the contents of a directory that had been excluded by name were
+/// never replicated.
 #[test]
-fn names_that_cross_the_border_of_what_is_excluded() {
+fn renames_across_exclusion_boundary() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];
     run(
-        "names_that_cross_the_border_of_what_is_excluded",
+        "renames_across_exclusion_boundary",
         500,
-        Shape {
-            live: false,
-            surplus: false,
-            breaks: false,
+        Scenario {
+            live_ops: false,
+            secondary_changes: false,
+            interruptions: false,
             exclude,
         },
     );
 }
 
-/// What came in was forgotten when the session broke off before the secondary had it: its old content stayed there, in sync.
+/// Regression test: a file that left an excluded name was forgotten if the session broke before it
+/// arrived. The secondary kept the old content and was reported as in sync.
 #[test]
-fn names_that_cross_that_border_during_a_resync() {
+fn renames_across_exclusion_boundary_during_resync() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];
     run(
-        "names_that_cross_that_border_during_a_resync",
+        "renames_across_exclusion_boundary_during_resync",
         320,
-        Shape {
-            live: true,
-            surplus: true,
-            breaks: true,
+        Scenario {
+            live_ops: true,
+            secondary_changes: true,
+            interruptions: true,
             exclude,
         },
     );

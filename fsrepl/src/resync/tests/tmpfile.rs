@@ -1,12 +1,12 @@
 //! Files created with `O_TMPFILE` and linked in each state of the pair.
 
-use super::act::{
-    DEFAULT_ACL, NOTHING, ROOT, acl, find, link_id, mkdir, put, tmpfile, wait, write, write_id,
-    xattr,
-};
 use super::pair::Pair;
-use crate::apply::{HIDDEN, Wish};
-use crate::limits::CROSSING_BYTES;
+use super::workload::{
+    DEFAULT_ACL, NO_CHANGES, ROOT, acl, find, link_id, mkdir, put_file, run_to_completion, tmpfile,
+    write, write_id, xattr,
+};
+use crate::apply::{META_DIR, SetAttrRequest};
+use crate::limits::MAX_STAGED_RENAME_BYTES;
 use crate::op::kind;
 use crate::resync::Plan;
 use rustix::io::Errno;
@@ -15,17 +15,17 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 fn in_sync() -> Pair {
     let mut pair = Pair::new(1024);
-    put(&pair.here, "existing", b"old").unwrap();
-    pair.session(Plan::everything(), &|| (), None).unwrap();
+    put_file(&pair.primary, "existing", b"old").unwrap();
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
     pair
 }
 
 /// Asserts that the trees are equal without a further resync and that nothing is left staged.
 fn assert_replicated(pair: &Pair) {
-    assert!(!pair.was_let_go(), "the secondary was disconnected");
-    pair.part();
-    pair.must_be_equal("after the link");
-    let staging = pair.root_there.join(HIDDEN).join("unnamed");
+    assert!(!pair.take_disconnected(), "the secondary was disconnected");
+    pair.disconnect_replicas();
+    pair.assert_equal("after the link");
+    let staging = pair.secondary_root.join(META_DIR).join("unnamed");
     assert_eq!(std::fs::read_dir(staging).unwrap().count(), 0);
 }
 
@@ -33,18 +33,18 @@ fn assert_replicated(pair: &Pair) {
 fn a_large_file_does_not_disconnect_the_secondary() {
     for during_resync in [false, true] {
         let mut pair = in_sync();
-        let volume = pair.here.clone();
+        let volume = pair.primary.clone();
         let id = tmpfile(&volume, "").unwrap();
-        write_id(&volume, id, CROSSING_BYTES, b"the end").unwrap();
+        write_id(&volume, id, MAX_STAGED_RENAME_BYTES, b"the end").unwrap();
         if during_resync {
-            pair.part();
+            pair.disconnect_replicas();
             write(&volume, "existing", 0, b"new").unwrap();
             let link = || {
                 if find(&volume, "large").is_err() {
                     link_id(&volume, id, "large").unwrap();
                 }
             };
-            pair.session(pair.plan(), &link, None).unwrap();
+            pair.run_session(pair.plan(), &link, None).unwrap();
         } else {
             link_id(&volume, id, "large").unwrap();
         }
@@ -56,11 +56,11 @@ fn a_large_file_does_not_disconnect_the_secondary() {
 #[test]
 fn a_failed_link_discards_the_staged_copy_and_can_be_repeated() {
     let pair = in_sync();
-    let id = tmpfile(&pair.here, "").unwrap();
-    write_id(&pair.here, id, 0, b"first").unwrap();
-    assert_eq!(link_id(&pair.here, id, "existing"), Err(Errno::EXIST));
-    write_id(&pair.here, id, 5, b" and second").unwrap();
-    link_id(&pair.here, id, "new").unwrap();
+    let id = tmpfile(&pair.primary, "").unwrap();
+    write_id(&pair.primary, id, 0, b"first").unwrap();
+    assert_eq!(link_id(&pair.primary, id, "existing"), Err(Errno::EXIST));
+    write_id(&pair.primary, id, 5, b" and second").unwrap();
+    link_id(&pair.primary, id, "new").unwrap();
     assert_replicated(&pair);
 }
 
@@ -68,9 +68,9 @@ fn a_failed_link_discards_the_staged_copy_and_can_be_repeated() {
 #[test]
 fn writes_during_the_link_are_replicated() {
     let pair = in_sync();
-    let id = tmpfile(&pair.here, "").unwrap();
-    write_id(&pair.here, id, 0, &vec![1; 32 << 20]).unwrap();
-    let (volume, linked) = (&pair.here, AtomicBool::new(false));
+    let id = tmpfile(&pair.primary, "").unwrap();
+    write_id(&pair.primary, id, 0, &vec![1; 32 << 20]).unwrap();
+    let (volume, linked) = (&pair.primary, AtomicBool::new(false));
     std::thread::scope(|threads| {
         threads.spawn(|| {
             // Each write has an offset of its own, so no later one hides its loss.
@@ -88,41 +88,43 @@ fn writes_during_the_link_are_replicated() {
 fn the_secondary_flushes_only_a_file_that_was_flushed_before_the_link() {
     let pair = in_sync();
     for (name, flushes) in [("not-flushed", 0), ("flushed", 1)] {
-        let id = tmpfile(&pair.here, "").unwrap();
-        write_id(&pair.here, id, 0, b"content").unwrap();
+        let id = tmpfile(&pair.primary, "").unwrap();
+        write_id(&pair.primary, id, 0, b"content").unwrap();
         if flushes > 0 {
-            wait(|done| pair.here.fsync(id, true, done)).unwrap();
+            run_to_completion(|done| pair.primary.fsync(id, true, done)).unwrap();
         }
-        link_id(&pair.here, id, name).unwrap();
+        link_id(&pair.primary, id, name).unwrap();
         assert_eq!(pair.pipe.count(kind::FSYNC), flushes);
     }
 }
 
-/// Setting the size of a staged file after its extended attributes removed its capabilities.
+/// Regression test: setting the size of a staged file after its extended attributes removed its
+/// capabilities.
 #[test]
 fn a_file_that_ends_in_a_hole_keeps_its_capabilities() {
     let pair = in_sync();
-    let id = tmpfile(&pair.here, "").unwrap();
-    let size = Wish {
+    let id = tmpfile(&pair.primary, "").unwrap();
+    let size = SetAttrRequest {
         size: Some(1 << 20),
-        ..NOTHING
+        ..NO_CHANGES
     };
-    wait(|done| pair.here.setattr(ROOT, id, size, done)).unwrap();
+    run_to_completion(|done| pair.primary.setattr(ROOT, id, size, done)).unwrap();
     // Revision 2 with CAP_NET_RAW permitted.
     let value = [0x0200_0000_u32, 1 << 13, 0, 0, 0]
         .map(u32::to_le_bytes)
         .concat();
     let name = OsStr::new("security.capability");
-    wait(|done| pair.here.setxattr(ROOT, id, name, Some(&value), 0, done)).unwrap();
-    link_id(&pair.here, id, "program").unwrap();
+    run_to_completion(|done| pair.primary.setxattr(ROOT, id, name, Some(&value), 0, done)).unwrap();
+    link_id(&pair.primary, id, "program").unwrap();
     assert_replicated(&pair);
 }
 
-/// The staging directory passed on the default ACL that it had inherited from the root.
+/// Regression test: the staging directory passed on the default ACL that it had inherited from the
+/// root.
 #[test]
 fn a_staged_file_inherits_nothing_on_the_secondary() {
     let mut pair = Pair::new(1024);
-    let staging = pair.root_there.join(HIDDEN).join("unnamed");
+    let staging = pair.secondary_root.join(META_DIR).join("unnamed");
     rustix::fs::setxattr(
         &staging,
         DEFAULT_ACL,
@@ -130,11 +132,11 @@ fn a_staged_file_inherits_nothing_on_the_secondary() {
         rustix::fs::XattrFlags::empty(),
     )
     .unwrap();
-    mkdir(&pair.here, "shared").unwrap();
-    xattr(&pair.here, "shared", DEFAULT_ACL, Some(&acl(8))).unwrap();
-    pair.session(Plan::everything(), &|| (), None).unwrap();
+    mkdir(&pair.primary, "shared").unwrap();
+    xattr(&pair.primary, "shared", DEFAULT_ACL, Some(&acl(8))).unwrap();
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
     for (dir, name) in [("", "shared/without-acl"), ("shared", "with-acl")] {
-        link_id(&pair.here, tmpfile(&pair.here, dir).unwrap(), name).unwrap();
+        link_id(&pair.primary, tmpfile(&pair.primary, dir).unwrap(), name).unwrap();
     }
     assert_replicated(&pair);
 }

@@ -1,4 +1,4 @@
-//! Two ends over real TCP on the loopback address; hostile ends from memory.
+//! Handshakes over loopback TCP, and against hostile peers that are replayed from memory.
 
 use super::*;
 use crate::wire::frame::FrameReader;
@@ -14,10 +14,10 @@ fn key(n: u8) -> Key {
 }
 
 fn keys(numbers: &[u8]) -> Auth {
-    Auth::Keys(KeyRing::new(numbers.iter().map(|n| key(*n)).collect()).expect("a ring"))
+    Auth::Keys(KeyRing::new(numbers.iter().map(|n| key(*n)).collect()).expect("a valid key ring"))
 }
 
-fn soon() -> Instant {
+fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
 
@@ -27,8 +27,9 @@ fn sockets() -> (TcpStream, TcpStream) {
     (near, listener.accept().expect("accepts").0)
 }
 
-/// What both ends make of each other; the streams stay open until both are done.
-fn meet(
+/// Runs both sides concurrently and returns their outcomes. The streams stay open until both have
+/// finished.
+fn run_handshake(
     near: impl FnOnce(&TcpStream) -> Outcome + Send + 'static,
     far: impl FnOnce(&TcpStream) -> Outcome,
 ) -> ((TcpStream, Outcome), (TcpStream, Outcome)) {
@@ -41,27 +42,27 @@ fn meet(
     (connector.join().expect("no panic"), (b, outcome))
 }
 
-fn hello(_: Channel, said: &[u8]) -> Result<Vec<u8>, String> {
-    assert_eq!(said, b"I am A");
+fn hello(_: Channel, received: &[u8]) -> Result<Vec<u8>, String> {
+    assert_eq!(received, b"I am A");
     Ok(b"I am B".to_vec())
 }
 
-fn meet_with(near: Auth, far: Auth, channel: Channel) -> (Outcome, Outcome) {
-    let ((_a, near), (_b, far)) = meet(
-        move |s| connect(s, &near, channel, b"I am A", soon()),
-        |s| accept(s, &far, soon(), hello),
+fn handshake_with_auth(near: Auth, far: Auth, channel: Channel) -> (Outcome, Outcome) {
+    let ((_a, near), (_b, far)) = run_handshake(
+        move |s| connect(s, &near, channel, b"I am A", deadline()),
+        |s| accept(s, &far, deadline(), hello),
     );
     (near, far)
 }
 
-fn meet_versions(near: Versions, far: Versions) -> (Outcome, Outcome) {
-    let ((_a, near), (_b, far)) = meet(
+fn handshake_with_versions(near: VersionRange, far: VersionRange) -> (Outcome, Outcome) {
+    let ((_a, near), (_b, far)) = run_handshake(
         move |s| {
-            Timed::run(s, soon(), |s| {
+            DeadlineStream::run(s, deadline(), |s| {
                 connect_on(s, near, &keys(&[1]), Channel::Bulk, b"I am A")
             })
         },
-        |s| Timed::run(s, soon(), |s| accept_on(s, far, &keys(&[1]), hello)),
+        |s| DeadlineStream::run(s, deadline(), |s| accept_on(s, far, &keys(&[1]), hello)),
     );
     (near, far)
 }
@@ -75,10 +76,10 @@ fn frame_of(sealer: &mut Sealer, text: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn both_meet_and_talk_both_ways() {
+fn handshake_enables_traffic_in_both_directions() {
     for auth in [keys(&[1]), Auth::Insecure] {
         for channel in [Channel::Ordered, Channel::Bulk] {
-            let (near, far) = meet_with(auth.clone(), auth.clone(), channel);
+            let (near, far) = handshake_with_auth(auth.clone(), auth.clone(), channel);
             let (mut near, mut far) = (near.expect("connects"), far.expect("accepts"));
             assert_eq!(
                 (&near.peer_hello[..], &far.peer_hello[..]),
@@ -101,16 +102,16 @@ fn both_meet_and_talk_both_ways() {
 }
 
 #[test]
-fn frames_sent_right_behind_the_handshake_are_not_lost() {
+fn frames_directly_after_the_handshake_are_not_lost() {
     let near = |mut s: &TcpStream| {
-        let mut met = connect(s, &keys(&[1]), Channel::Ordered, b"I am A", soon())?;
-        let mut out = frame_of(&mut met.sealer, b"first");
-        out.extend(frame_of(&mut met.sealer, b"second"));
+        let mut established = connect(s, &keys(&[1]), Channel::Ordered, b"I am A", deadline())?;
+        let mut out = frame_of(&mut established.sealer, b"first");
+        out.extend(frame_of(&mut established.sealer, b"second"));
         s.write_all(&out)?;
         s.shutdown(std::net::Shutdown::Write)?;
-        Ok(met)
+        Ok(established)
     };
-    let ((_a, near), (b, far)) = meet(near, |s| accept(s, &keys(&[1]), soon(), hello));
+    let ((_a, near), (b, far)) = run_handshake(near, |s| accept(s, &keys(&[1]), deadline(), hello));
     near.expect("connects");
     assert_eq!(
         (
@@ -130,14 +131,14 @@ fn frames_sent_right_behind_the_handshake_are_not_lost() {
 }
 
 #[test]
-fn directions_and_connections_have_keys_of_their_own() {
+fn directions_and_connections_use_distinct_keys() {
     let opens = |from: &mut Sealer, to: &mut Opener| {
         let mut sealed = frame_of(from, b"text");
         let (field, rest) = sealed.split_first_chunk_mut().expect("a length");
         to.open(*field, rest).is_ok()
     };
-    let (near, far) = meet_with(keys(&[1]), keys(&[1]), Channel::Ordered);
-    let (other, _) = meet_with(keys(&[1]), keys(&[1]), Channel::Ordered);
+    let (near, far) = handshake_with_auth(keys(&[1]), keys(&[1]), Channel::Ordered);
+    let (other, _) = handshake_with_auth(keys(&[1]), keys(&[1]), Channel::Ordered);
     let (mut near, mut other) = (near.expect("connects"), other.expect("connects"));
     assert!(
         !opens(&mut near.sealer, &mut near.opener),
@@ -150,18 +151,18 @@ fn directions_and_connections_have_keys_of_their_own() {
 }
 
 #[test]
-fn channels_have_keys_of_their_own() {
+fn channels_use_distinct_keys() {
     let greeting = Greeting::default();
-    let schedule = Schedule::new(
+    let schedule = KeySchedule::new(
         &[1; 32],
-        Ephemeral::new(false).expect("random"),
+        EphemeralKey::new(false).expect("random"),
         &[0; 32],
         &greeting,
         &greeting,
     )
     .expect("agrees");
-    let derived = [End::Connector, End::Acceptor]
-        .map(|end| [1, 2].map(|channel| schedule.frames(end, channel)));
+    let derived = [Side::Connector, Side::Acceptor]
+        .map(|end| [1, 2].map(|channel| schedule.frame_secret(end, channel)));
     let all = derived.as_flattened();
     assert!((0..4).all(|i| (0..i).all(|j| all[i] != all[j])));
 }
@@ -174,29 +175,30 @@ fn an_acceptor_with_several_keys_takes_any_of_them() {
         (&[2, 1], &[1, 2]),
         (&[1, 3], &[2, 1]),
     ] {
-        let (near, far) = meet_with(keys(near), keys(far), Channel::Ordered);
+        let (near, far) = handshake_with_auth(keys(near), keys(far), Channel::Ordered);
         assert!(near.is_ok() && far.is_ok());
     }
 }
 
 #[test]
-fn different_keys_are_called_so_on_both_sides() {
-    let same_id = Auth::Keys(KeyRing::new(vec![Key::new([1; 16], [9; 32])]).expect("a ring"));
+fn key_mismatch_is_reported_on_both_sides() {
+    let same_id =
+        Auth::Keys(KeyRing::new(vec![Key::new([1; 16], [9; 32])]).expect("a valid key ring"));
     for far in [keys(&[2]), same_id] {
-        let (near, far) = meet_with(keys(&[1]), far, Channel::Ordered);
+        let (near, far) = handshake_with_auth(keys(&[1]), far, Channel::Ordered);
         for end in [near, far] {
-            let told = end.expect_err("refused").to_string();
+            let message = end.expect_err("refused").to_string();
             assert!(
-                told.contains("different keys") && told.contains(&"01".repeat(16)),
-                "{told}"
+                message.contains("different keys") && message.contains(&"01".repeat(16)),
+                "{message}"
             );
         }
     }
 }
 
 #[test]
-fn insecure_and_keyed_say_so() {
-    let (near, far) = meet_with(Auth::Insecure, keys(&[1]), Channel::Ordered);
+fn mode_mismatch_is_reported_on_both_sides() {
+    let (near, far) = handshake_with_auth(Auth::Insecure, keys(&[1]), Channel::Ordered);
     assert!(matches!(
         (near, far),
         (
@@ -204,7 +206,7 @@ fn insecure_and_keyed_say_so() {
             Err(HandshakeError::PeerInsecure)
         )
     ));
-    let (near, far) = meet_with(keys(&[1]), Auth::Insecure, Channel::Ordered);
+    let (near, far) = handshake_with_auth(keys(&[1]), Auth::Insecure, Channel::Ordered);
     assert!(matches!(
         (near, far),
         (
@@ -215,47 +217,47 @@ fn insecure_and_keyed_say_so() {
 }
 
 #[test]
-fn a_refusal_reaches_the_connector_in_words() {
+fn refusal_reason_reaches_the_connector_sanitized() {
     let far = |s: &TcpStream| {
-        accept(s, &keys(&[1]), soon(), |_, _| {
+        accept(s, &keys(&[1]), deadline(), |_, _| {
             Err("not empty\x1b[2J: give --discard-local".into())
         })
     };
-    let ((_a, near), (_b, far)) = meet(
-        |s| connect(s, &keys(&[1]), Channel::Ordered, b"", soon()),
+    let ((_a, near), (_b, far)) = run_handshake(
+        |s| connect(s, &keys(&[1]), Channel::Ordered, b"", deadline()),
         far,
     );
     assert!(
-        matches!(near, Err(HandshakeError::Refused(words)) if words == "not empty [2J: give --discard-local")
+        matches!(near, Err(HandshakeError::Refused(reason)) if reason == "not empty [2J: give --discard-local")
     );
     assert!(matches!(far, Err(HandshakeError::Refusing(_))));
 }
 
 #[test]
 fn hellos_are_bounded_at_both_ends() {
-    let most = vec![7; limits::HELLO];
-    let (a, b) = (most.clone(), most.clone());
-    let ((_a, near), (_b, far)) = meet(
-        move |s| connect(s, &keys(&[1]), Channel::Ordered, &a, soon()),
-        |s| accept(s, &keys(&[1]), soon(), |_, _| Ok(b)),
+    let largest = vec![7; limits::MAX_HELLO_BYTES];
+    let (a, b) = (largest.clone(), largest.clone());
+    let ((_a, near), (_b, far)) = run_handshake(
+        move |s| connect(s, &keys(&[1]), Channel::Ordered, &a, deadline()),
+        |s| accept(s, &keys(&[1]), deadline(), |_, _| Ok(b)),
     );
     assert_eq!(
         (
             near.expect("connects").peer_hello,
             far.expect("accepts").peer_hello
         ),
-        (most.clone(), most)
+        (largest.clone(), largest)
     );
 
-    let more = vec![7; limits::HELLO + 1];
+    let too_large = vec![7; limits::MAX_HELLO_BYTES + 1];
     let (s, _t) = sockets();
     assert!(matches!(
-        connect(&s, &keys(&[1]), Channel::Ordered, &more, soon()),
+        connect(&s, &keys(&[1]), Channel::Ordered, &too_large, deadline()),
         Err(HandshakeError::HelloTooLong(_))
     ));
-    let ((_a, near), (_b, far)) = meet(
-        |s| connect(s, &keys(&[1]), Channel::Ordered, b"", soon()),
-        |s| accept(s, &keys(&[1]), soon(), |_, _| Ok(more)),
+    let ((_a, near), (_b, far)) = run_handshake(
+        |s| connect(s, &keys(&[1]), Channel::Ordered, b"", deadline()),
+        |s| accept(s, &keys(&[1]), deadline(), |_, _| Ok(too_large)),
     );
     assert!(matches!(
         (near, far),
@@ -267,9 +269,9 @@ fn hellos_are_bounded_at_both_ends() {
 }
 
 #[test]
-fn versions_meet_at_the_newest_both_know_or_are_named() {
-    let v = |oldest, newest| Versions { oldest, newest };
-    let (near, far) = meet_versions(v(1, 3), v(2, 5));
+fn newest_common_version_is_chosen_or_mismatch_reported() {
+    let v = |oldest, newest| VersionRange { oldest, newest };
+    let (near, far) = handshake_with_versions(v(1, 3), v(2, 5));
     assert_eq!(
         (
             near.expect("connects").version,
@@ -277,47 +279,47 @@ fn versions_meet_at_the_newest_both_know_or_are_named() {
         ),
         (3, 3)
     );
-    let (near, far) = meet_versions(v(1, 1), v(2, 4));
+    let (near, far) = handshake_with_versions(v(1, 1), v(2, 4));
     for (end, ours, theirs) in [(near, "1", "2 to 4"), (far, "2 to 4", "1")] {
-        let told = end.expect_err("refused").to_string();
+        let message = end.expect_err("refused").to_string();
         assert!(
-            told.contains(&format!("this node speaks {ours}, the peer {theirs}")),
-            "{told}"
+            message.contains(&format!("this node supports {ours}, the peer {theirs}")),
+            "{message}"
         );
     }
 }
 
 #[test]
-fn strangers_are_recognised() {
+fn unknown_protocols_are_rejected() {
     let (mut a, b) = sockets();
     a.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("written");
     assert!(matches!(
-        accept(&b, &keys(&[1]), soon(), hello),
-        Err(HandshakeError::Stranger)
+        accept(&b, &keys(&[1]), deadline(), hello),
+        Err(HandshakeError::UnknownProtocol)
     ));
     let (a, mut b) = sockets();
     b.write_all(b"SSH-2.0-x\r\n").expect("written");
     assert!(matches!(
-        connect(&a, &keys(&[1]), Channel::Ordered, b"", soon()),
-        Err(HandshakeError::Stranger)
+        connect(&a, &keys(&[1]), Channel::Ordered, b"", deadline()),
+        Err(HandshakeError::UnknownProtocol)
     ));
-    // Our own greeting sent back.
+    // The connector's own greeting is reflected back to it.
     let (a, mut b) = sockets();
     let echo = thread::spawn(move || {
-        let mut bytes = [0; super::SIZE];
+        let mut bytes = [0; super::GREETING_LEN];
         b.read_exact(&mut bytes).expect("greeted");
         b.write_all(&bytes).expect("written");
         b
     });
     assert!(matches!(
-        connect(&a, &keys(&[1]), Channel::Ordered, b"", soon()),
-        Err(HandshakeError::Stranger)
+        connect(&a, &keys(&[1]), Channel::Ordered, b"", deadline()),
+        Err(HandshakeError::UnknownProtocol)
     ));
     echo.join().expect("no panic");
 }
 
 #[test]
-fn silence_ends_at_the_deadline_and_hanging_up_at_once() {
+fn silent_peer_times_out_and_closed_peer_fails_immediately() {
     let (a, b) = sockets();
     let short = Instant::now() + Duration::from_millis(30);
     assert!(matches!(
@@ -331,12 +333,12 @@ fn silence_ends_at_the_deadline_and_hanging_up_at_once() {
     let (a, b) = sockets();
     drop(a);
     assert!(matches!(
-        accept(&b, &keys(&[1]), soon(), hello),
+        accept(&b, &keys(&[1]), deadline(), hello),
         Err(HandshakeError::Closed)
     ));
 }
 
-/// Plays back bytes as the other end; what is written is counted and dropped.
+/// Replays bytes as the peer. Written bytes are counted and discarded.
 struct Playback<'a>(&'a [u8], usize);
 
 impl Read for Playback<'_> {
@@ -356,12 +358,12 @@ impl Write for Playback<'_> {
     }
 }
 
-fn never(_: Channel, _: &[u8]) -> Result<Vec<u8>, String> {
-    panic!("an unproven hello was shown to the application")
+fn must_not_respond(_: Channel, _: &[u8]) -> Result<Vec<u8>, String> {
+    panic!("an unauthenticated hello reached the application")
 }
 
 #[test]
-fn a_recorded_connector_gets_nowhere() {
+fn replayed_connector_is_rejected() {
     struct Tap<'a>(&'a TcpStream, Vec<u8>);
     impl Read for Tap<'_> {
         fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
@@ -379,8 +381,8 @@ fn a_recorded_connector_gets_nowhere() {
         }
     }
     let mut recording = Vec::new();
-    let (_, (_, far)) = meet(
-        |s| connect(s, &keys(&[1]), Channel::Ordered, b"I am A", soon()),
+    let (_, (_, far)) = run_handshake(
+        |s| connect(s, &keys(&[1]), Channel::Ordered, b"I am A", deadline()),
         |s| {
             let mut tap = Tap(s, Vec::new());
             let outcome = accept_on(&mut tap, VERSIONS, &keys(&[1]), hello);
@@ -389,35 +391,40 @@ fn a_recorded_connector_gets_nowhere() {
         },
     );
     far.expect("accepts");
-    let again = accept_on(&mut Playback(&recording, 0), VERSIONS, &keys(&[1]), never);
+    let again = accept_on(
+        &mut Playback(&recording, 0),
+        VERSIONS,
+        &keys(&[1]),
+        must_not_respond,
+    );
     assert!(matches!(again, Err(HandshakeError::DifferentKeys { .. })));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Fields are likely ones, so that the random part is reached deeper than the magic.
+    /// Uses plausible field values, so that the random bytes get past the greeting.
     #[test]
-    fn hostile_ends_get_an_error_and_nothing_else(
+    fn hostile_peer_fails_without_receiving_a_hello(
         random in proptest::collection::vec(any::<u8>(), 0..600),
-        verdict in 0u8..6, mode in 0u8..3, channel in 0u8..4,
+        status in 0u8..6, mode in 0u8..3, channel in 0u8..4,
         newest in 0u16..3, public in any::<[u8; 32]>(), known in any::<bool>(), zero in any::<bool>(),
         keyed in any::<bool>(), raw in any::<bool>(),
     ) {
         let auth = if keyed { keys(&[1]) } else { Auth::Insecure };
         let bytes = |magic| {
             let greeting = Greeting {
-                magic, oldest: 1.into(), newest: newest.into(), mode, channel, verdict, reserved: 0,
+                magic, oldest: 1.into(), newest: newest.into(), mode, channel, status, reserved: 0,
                 key_id: [known.into(); 16], public: if zero { [0; 32] } else { public },
             };
             let mut all = if raw { vec![] } else { greeting.as_bytes().to_vec() };
             all.extend_from_slice(&random);
             all
         };
-        let far = accept_on(&mut Playback(&bytes(super::CONNECTOR), 0), VERSIONS, &auth, never);
+        let far = accept_on(&mut Playback(&bytes(super::CONNECTOR_MAGIC), 0), VERSIONS, &auth, must_not_respond);
         prop_assert!(far.is_err());
-        let mut connector = Playback(&bytes(super::ACCEPTOR), 0);
+        let mut connector = Playback(&bytes(super::ACCEPTOR_MAGIC), 0);
         prop_assert!(connect_on(&mut connector, VERSIONS, &auth, Channel::Ordered, b"secret").is_err());
-        prop_assert!(connector.1 <= super::SIZE + 32, "a hello was sent to an unproven acceptor");
+        prop_assert!(connector.1 <= super::GREETING_LEN + 32, "a hello was sent to an unauthenticated acceptor");
     }
 }

@@ -1,27 +1,27 @@
-//! The primary's half: alone, resyncing, a mirror, holding replies.
+//! The primary side of the modelled engine: degraded, resynchronising, mirroring or suspended.
 
-use super::{Frame, Part, World};
-use crate::sim::log::name;
+use super::{EngineRole, Frame, World};
+use crate::sim::log::node_name;
 use crate::sim::queue::Body;
 use cluster::Moment;
-use cluster::controller::{Cause, Input, Report};
-use cluster::quorum::{AskEvent, LeadDecision, LeadRequest, PeerQuestion};
+use cluster::controller::{Cause, EngineReport, Input};
+use cluster::quorum::{ArbitrationEvent, ConsentRequest, LeadDecision, LeadRequest};
 use cluster::replica::{Candidate, Generation};
 use cluster::replica::{Identity, Side};
 use std::rc::Rc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::sim) enum Mode {
-    /// No session; acknowledges alone.
+    /// There is no session, and writes are acknowledged locally.
     Alone,
-    /// Resyncs; acknowledges alone.
+    /// A resync is running, and writes are acknowledged locally.
     Syncing,
-    /// Replies wait for the secondary; it has not yet said that it has everything.
-    Closing,
-    /// In sync.
+    /// Replies wait for the secondary, which has not yet confirmed that it is in sync.
+    FinishingSync,
+    /// The pair is in sync.
     Mirror,
-    /// The secondary is lost: replies are held, and the question is out.
-    Holding,
+    /// The secondary is lost. Replies are suspended while arbitration runs.
+    Suspended,
     /// Another history has won.
     Refused,
 }
@@ -31,24 +31,25 @@ pub(in crate::sim) enum Mode {
 pub(in crate::sim) struct Pending {
     pub op: u32,
     pub fsync: bool,
-    /// The application has its answer already.
-    pub ahead: bool,
+    /// True if the operation was acknowledged early.
+    pub acked_early: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Primary {
     pub mode: Mode,
     pub pending: Vec<Pending>,
-    /// Answered ahead of the secondary: promised with the next flush that is answered, or an end in order.
+    /// Operations that were acknowledged early. They become guaranteed with the next acknowledged
+    /// flush or a clean shutdown.
     unflushed: Vec<u32>,
-    pub sealing: bool,
+    pub quiescing: bool,
     leaving: bool,
-    ask: Option<LeadRequest>,
-    /// Why the secondary is gone.
-    lost: String,
-    ending: Option<Cause>,
+    arbitration: Option<LeadRequest>,
+    /// The reason why the secondary was lost.
+    loss_reason: String,
+    exit_cause: Option<Cause>,
     connecting: u32,
-    /// None: at once.
+    /// The time of the last connection attempt. `None` connects immediately.
     pub connected_at: Option<Moment>,
 }
 
@@ -58,11 +59,11 @@ impl Default for Primary {
             mode: Mode::Alone,
             pending: Vec::new(),
             unflushed: Vec::new(),
-            sealing: false,
+            quiescing: false,
             leaving: false,
-            ask: None,
-            lost: String::new(),
-            ending: None,
+            arbitration: None,
+            loss_reason: String::new(),
+            exit_cause: None,
             connecting: 0,
             connected_at: None,
         }
@@ -70,29 +71,29 @@ impl Default for Primary {
 }
 
 impl Primary {
-    pub fn report(&self, report: Report) -> Report {
-        let holding = (self.mode == Mode::Holding).then(|| self.lost.clone());
-        let alone = report.serving && self.alone();
-        Report {
+    pub fn report(&self, report: EngineReport) -> EngineReport {
+        let suspend_reason = (self.mode == Mode::Suspended).then(|| self.loss_reason.clone());
+        let alone = report.serving && self.is_degraded();
+        EngineReport {
             alone,
-            holding,
-            ending: self.ending,
-            reason: self.lost.clone(),
+            suspend_reason,
+            exit_cause: self.exit_cause,
+            reason: self.loss_reason.clone(),
             ..report
         }
     }
 
-    /// Another history goes on.
-    pub fn gives_up(&mut self) {
-        (self.ask, self.mode) = (None, Mode::Refused);
+    /// Gives up, because another history continues.
+    pub fn give_up(&mut self) {
+        (self.arbitration, self.mode) = (None, Mode::Refused);
     }
 
     pub fn in_sync(&self) -> bool {
         self.mode == Mode::Mirror
     }
 
-    pub fn alone(&self) -> bool {
-        matches!(self.mode, Mode::Alone | Mode::Syncing | Mode::Closing)
+    pub fn is_degraded(&self) -> bool {
+        matches!(self.mode, Mode::Alone | Mode::Syncing | Mode::FinishingSync)
     }
 }
 
@@ -101,24 +102,29 @@ impl World {
         match self.hosts[node]
             .engine
             .as_mut()
-            .map(|engine| &mut engine.part)
+            .map(|engine| &mut engine.role)
         {
-            Some(Part::Primary(primary)) => Some(primary),
+            Some(EngineRole::Primary(primary)) => Some(primary),
             _ => None,
         }
     }
 
     pub(super) fn submit(&mut self, node: usize, op: u32, fsync: bool) {
-        let ahead = self.config.ahead && !fsync;
+        let acked_early = self.config.write_behind && !fsync;
         let Some(primary) = self.primary(node) else {
             return;
         };
         let mode = primary.mode;
-        let ahead = ahead && matches!(mode, Mode::Closing | Mode::Mirror | Mode::Holding);
-        primary.unflushed.extend(ahead.then_some(op));
+        let acked_early =
+            acked_early && matches!(mode, Mode::FinishingSync | Mode::Mirror | Mode::Suspended);
+        primary.unflushed.extend(acked_early.then_some(op));
         match mode {
-            Mode::Closing | Mode::Mirror | Mode::Holding | Mode::Refused => {
-                primary.pending.push(Pending { op, fsync, ahead })
+            Mode::FinishingSync | Mode::Mirror | Mode::Suspended | Mode::Refused => {
+                primary.pending.push(Pending {
+                    op,
+                    fsync,
+                    acked_early,
+                })
             }
             Mode::Alone | Mode::Syncing => {}
         }
@@ -126,16 +132,17 @@ impl World {
             Mode::Alone => self.acknowledge(node, op, fsync),
             Mode::Syncing => {
                 self.acknowledge(node, op, fsync);
-                self.say(node, Frame::Op { op, fsync });
+                self.send_frame(node, Frame::Op { op, fsync });
             }
-            Mode::Closing | Mode::Mirror => self.say(node, Frame::Op { op, fsync }),
-            Mode::Holding if self.bad.acks_before_grant => self.release(node),
-            Mode::Holding | Mode::Refused => {}
+            Mode::FinishingSync | Mode::Mirror => self.send_frame(node, Frame::Op { op, fsync }),
+            Mode::Suspended if self.bad.acks_before_grant => self.release(node),
+            Mode::Suspended | Mode::Refused => {}
         }
     }
 
-    /// What was answered ahead before operation `before` must be in the history that wins from now on.
-    pub(super) fn promise(&mut self, node: usize, before: u32) {
+    /// Guarantees the early-acknowledged operations before `before`, which must from now on be in
+    /// the surviving history.
+    pub(super) fn guarantee_early_acks(&mut self, node: usize, before: u32) {
         let Some(primary) = self.primary(node) else {
             return;
         };
@@ -150,19 +157,18 @@ impl World {
 
     pub(super) fn primary_tick(&mut self, node: usize, now: Moment) {
         let profile = self.config.policy.profile;
-        self.engine_asks(node, AskEvent::Tick);
+        self.step_engine_arbitration(node, ArbitrationEvent::Tick);
         let Some(primary) = self.primary(node) else {
             return;
         };
-        let held = primary
-            .ask
-            .as_ref()
-            .is_some_and(|ask| now.saturating_sub(ask.since()) >= profile.hold);
-        if held && primary.ending.is_none() {
-            primary.ending = Some(Cause::Unanswered);
-            self.tell(node);
+        let timed_out = primary.arbitration.as_ref().is_some_and(|request_state| {
+            now.saturating_sub(request_state.started_at()) >= profile.suspend_timeout
+        });
+        if timed_out && primary.exit_cause.is_none() {
+            primary.exit_cause = Some(Cause::ArbitrationTimeout);
+            self.report_to_daemon(node);
         }
-        self.try_seal(node);
+        self.try_finish_quiesce(node);
         self.connect(node, now);
     }
 
@@ -175,85 +181,95 @@ impl World {
         let due = primary
             .connected_at
             .is_none_or(|at| now.saturating_sub(at) >= resend);
-        if primary.mode == Mode::Alone && !primary.sealing && due {
+        if primary.mode == Mode::Alone && !primary.quiescing && due {
             (primary.connecting, primary.connected_at) = (session, Some(now));
             self.sessions = session;
             self.send(node, 1 - node, network, Body::Connect { session });
         }
     }
 
-    pub(super) fn hear_accept(&mut self, node: usize, session: u32) {
-        let fits = self.primary(node).is_some_and(|primary| {
+    pub(super) fn on_accept(&mut self, node: usize, session: u32) {
+        let is_expected = self.primary(node).is_some_and(|primary| {
             primary.mode == Mode::Alone
-                && !primary.sealing
+                && !primary.quiescing
                 && std::mem::take(&mut primary.connecting) == session
         });
-        let Some(identity) = self.hosts[node].disk.identity.clone().filter(|_| fits) else {
+        let Some(identity) = self.hosts[node]
+            .disk
+            .identity
+            .clone()
+            .filter(|_| is_expected)
+        else {
             return;
         };
-        self.with_engine(node, |engine| engine.open(session));
+        self.with_engine(node, |engine| engine.open_session(session));
         self.hosts[node].disk.session = session;
-        self.mode(node, Mode::Syncing);
-        self.say(node, Frame::Begin(Rc::new(identity)));
-        self.tell(node);
+        self.set_mode(node, Mode::Syncing);
+        self.send_frame(node, Frame::Begin(Rc::new(identity)));
+        self.report_to_daemon(node);
     }
 
-    fn mode(&mut self, node: usize, mode: Mode) {
+    fn set_mode(&mut self, node: usize, mode: Mode) {
         if let Some(primary) = self.primary(node) {
             primary.mode = mode;
         }
     }
 
-    pub(super) fn primary_hears(&mut self, node: usize, frame: Frame) {
-        let has = self.hosts[node].disk.data.has;
+    pub(super) fn primary_receive(&mut self, node: usize, frame: Frame) {
+        let has = self.hosts[node].disk.data.applied;
         let Some(primary) = self.primary(node) else {
             return;
         };
         match (frame, primary.mode) {
-            (Frame::Torn, Mode::Syncing) => self.say(node, Frame::Copy(has)),
-            (Frame::Copied, Mode::Syncing) => self.close_in(node),
-            (Frame::InSync, Mode::Closing) => {
+            (Frame::Inconsistent, Mode::Syncing) => self.send_frame(node, Frame::Copy(has)),
+            (Frame::Copied, Mode::Syncing) => self.begin_mirroring(node),
+            (Frame::InSync, Mode::FinishingSync) => {
                 primary.mode = Mode::Mirror;
-                self.tell(node);
+                self.report_to_daemon(node);
             }
-            (Frame::Acked(op), Mode::Closing | Mode::Mirror) => {
+            (Frame::Acked(op), Mode::FinishingSync | Mode::Mirror) => {
                 if let Some(at) = primary.pending.iter().position(|pending| pending.op == op) {
-                    let Pending { op, fsync, ahead } = primary.pending.remove(at);
-                    if !ahead
+                    let Pending {
+                        op,
+                        fsync,
+                        acked_early,
+                    } = primary.pending.remove(at);
+                    if !acked_early
                         && self
                             .engine(node)
-                            .is_some_and(|engine| engine.accepts && !engine.errors)
+                            .is_some_and(|engine| engine.accepts && !engine.fails_requests)
                     {
                         self.acknowledge(node, op, fsync);
                     }
                 }
-                self.try_seal(node);
+                self.try_finish_quiesce(node);
             }
-            (Frame::Left, Mode::Mirror) if primary.leaving => self.sealed(node),
-            (Frame::Leaving, _) => self.lose(node, "was stopped"),
+            (Frame::LeaveAcked, Mode::Mirror) if primary.leaving => self.exit_cleanly(node),
+            (Frame::Leaving, _) => self.lose_secondary(node, "was stopped"),
             _ => {}
         }
     }
 
-    /// From here on the secondary may have what is acknowledged: recorded before it may record that it has everything.
-    fn close_in(&mut self, node: usize) {
+    /// Records that the secondary may have all acknowledged writes. This must be durable before the
+    /// secondary records that it is in sync.
+    fn begin_mirroring(&mut self, node: usize) {
         let boot = self.hosts[node].boot_id();
         let side = if self.config.durable {
             Side::DiskPrimary
         } else {
             Side::Primary
         };
-        let recorded = self.bad.closes_in_unrecorded
-            || self.record(node, |identity| identity.close_in(side, boot));
+        let recorded = self.bad.mirroring_unrecorded
+            || self.record(node, |identity| identity.begin_mirroring(side, boot));
         if recorded && let Some(identity) = self.hosts[node].disk.identity.clone() {
-            self.tell(node);
-            self.mode(node, Mode::Closing);
-            self.say(node, Frame::Done(Rc::new(identity)));
+            self.report_to_daemon(node);
+            self.set_mode(node, Mode::FinishingSync);
+            self.send_frame(node, Frame::Done(Rc::new(identity)));
         }
     }
 
-    /// The secondary is gone.
-    pub(super) fn lose(&mut self, node: usize, why: &str) {
+    /// Handles the loss of the secondary.
+    pub(super) fn lose_secondary(&mut self, node: usize, reason: &str) {
         let session = self
             .engine(node)
             .map_or(0, |engine| std::mem::take(&mut engine.session));
@@ -263,28 +279,28 @@ impl World {
             return;
         };
         primary.leaving = false;
-        primary.lost = why.into();
+        primary.loss_reason = reason.into();
         match primary.mode {
             Mode::Syncing => {
                 primary.mode = Mode::Alone;
-                self.tell(node);
+                self.report_to_daemon(node);
             }
-            Mode::Closing | Mode::Mirror => {
-                primary.mode = Mode::Holding;
-                self.tell(node);
-                self.log.detail(self.now, name(node), || {
-                    format!("loses the secondary ({why}) and holds replies")
+            Mode::FinishingSync | Mode::Mirror => {
+                primary.mode = Mode::Suspended;
+                self.report_to_daemon(node);
+                self.log.detail(self.now, node_name(node), || {
+                    format!("loses the secondary ({reason}) and suspends replies")
                 });
-                self.hold(node);
+                self.suspend_and_arbitrate(node);
             }
             _ => {}
         }
     }
 
-    fn hold(&mut self, node: usize) {
-        let fresh = self.fresh();
+    fn suspend_and_arbitrate(&mut self, node: usize) {
+        let fresh = self.random_uuid();
         let mut next = fresh;
-        if !self.record(node, |identity| next = identity.intend(fresh)) {
+        if !self.record(node, |identity| next = identity.record_intent(fresh)) {
             return;
         }
         let host = &self.hosts[node];
@@ -303,112 +319,124 @@ impl World {
             .engine
             .as_ref()
             .map_or(Moment::ZERO, |engine| engine.silence);
-        let request = LeadRequest::new(kind, profile, PeerQuestion { from, next }, now, false);
+        let request = LeadRequest::new(kind, profile, ConsentRequest { from, next }, now, false);
         let request = self.with_fencing(node, request, since_contact);
         if let Some(primary) = self.primary(node) {
-            primary.ask = Some(request);
+            primary.arbitration = Some(request);
         }
-        self.tell(node);
+        self.report_to_daemon(node);
         if self.bad.acks_before_grant {
             self.release(node);
         }
-        self.engine_asks(node, AskEvent::Tick);
+        self.step_engine_arbitration(node, ArbitrationEvent::Tick);
     }
 
-    pub(in crate::sim) fn engine_asks(&mut self, node: usize, event: AskEvent) {
+    pub(in crate::sim) fn step_engine_arbitration(&mut self, node: usize, event: ArbitrationEvent) {
         let now = self.hosts[node].clock.moment(self.now);
         let Some(primary) = self.primary(node) else {
             return;
         };
-        let Some(ask) = &mut primary.ask else { return };
-        let (send, verdict) = ask.step(now, event);
-        let next = ask.next();
-        match verdict {
+        let Some(request_state) = &mut primary.arbitration else {
+            return;
+        };
+        let (send, decision) = request_state.step(now, event);
+        let next = request_state.generation();
+        match decision {
             Some(LeadDecision::Granted { by, superseded }) => {
-                primary.ask = None;
-                self.log.detail(self.now, name(node), || {
-                    format!("may go on alone, by {by:?}")
+                primary.arbitration = None;
+                self.log.detail(self.now, node_name(node), || {
+                    format!("may continue degraded, granted by {by:?}")
                 });
-                self.goes_on(node, next, &superseded);
+                self.continue_degraded(node, next, &superseded);
             }
             Some(LeadDecision::Refused { reason }) => {
-                (primary.ask, primary.mode) = (None, Mode::Refused);
-                (primary.ending, primary.lost) = (Some(Cause::Superseded), reason.into());
+                (primary.arbitration, primary.mode) = (None, Mode::Refused);
+                (primary.exit_cause, primary.loss_reason) =
+                    (Some(Cause::Superseded), reason.into());
                 self.with_engine(node, |engine| engine.accepts = false);
-                if self.record(node, Identity::superseded) {
-                    self.tell(node);
+                if self.record(node, Identity::mark_superseded) {
+                    self.report_to_daemon(node);
                 }
             }
             None => {
-                let (asker, run) = self.asker(node);
-                self.send_ask(node, asker, run, send);
+                let (asker, run) = self.engine_requester(node);
+                self.send_arbitration(node, asker, run, send);
             }
         }
     }
 
-    /// Begins `next`, then gives the replies that were held.
-    fn goes_on(&mut self, node: usize, next: Generation, superseded: &[Generation]) {
+    /// Begins generation `next` and then releases the suspended replies.
+    fn continue_degraded(&mut self, node: usize, next: Generation, superseded: &[Generation]) {
         let boot = self.hosts[node].boot_id();
-        if !self.record(node, |identity| identity.begin(next, superseded, boot)) {
+        if !self.record(node, |identity| {
+            identity.begin_generation(next, superseded, boot)
+        }) {
             return;
         }
-        self.mode(node, Mode::Alone);
-        self.tell(node);
+        self.set_mode(node, Mode::Alone);
+        self.report_to_daemon(node);
         self.release(node);
-        self.try_seal(node);
+        self.try_finish_quiesce(node);
     }
 
     fn release(&mut self, node: usize) {
         let Some(engine) = self.engine(node) else {
             return;
         };
-        let answers = engine.accepts && !engine.errors;
-        let held = self
+        let can_reply = engine.accepts && !engine.fails_requests;
+        let suspended = self
             .primary(node)
             .map_or_else(Vec::new, |primary| std::mem::take(&mut primary.pending));
-        for Pending { op, fsync, .. } in held.into_iter().filter(|held| answers && !held.ahead) {
+        for Pending { op, fsync, .. } in suspended
+            .into_iter()
+            .filter(|suspended| can_reply && !suspended.acked_early)
+        {
             self.acknowledge(node, op, fsync);
         }
     }
 
-    pub(super) fn seal_primary(&mut self, node: usize) {
+    pub(super) fn quiesce_primary(&mut self, node: usize) {
         if let Some(primary) = self.primary(node) {
-            primary.sealing = true;
+            primary.quiescing = true;
         }
-        if self.bad.leaves_unsettled && self.config.ahead {
-            return self.sealed(node);
+        if self.bad.exits_without_draining && self.config.write_behind {
+            return self.exit_cleanly(node);
         }
-        self.try_seal(node);
+        self.try_finish_quiesce(node);
     }
 
-    /// Ends when nothing is in flight: in sync together with the secondary, else alone.
-    fn try_seal(&mut self, node: usize) {
+    /// Exits once nothing is in flight: together with the secondary if in sync, and otherwise
+    /// alone.
+    fn try_finish_quiesce(&mut self, node: usize) {
         let Some(primary) = self.primary(node) else {
             return;
         };
-        if !primary.sealing || primary.leaving || !primary.pending.is_empty() {
+        if !primary.quiescing || primary.leaving || !primary.pending.is_empty() {
             return;
         }
         match primary.mode {
             Mode::Mirror => {
                 primary.leaving = true;
-                self.say(node, Frame::Leave);
+                self.send_frame(node, Frame::Leave);
             }
-            Mode::Alone | Mode::Syncing => self.sealed(node),
-            Mode::Closing | Mode::Holding | Mode::Refused => {}
+            Mode::Alone | Mode::Syncing => self.exit_cleanly(node),
+            Mode::FinishingSync | Mode::Suspended | Mode::Refused => {}
         }
     }
 
-    /// Clean is recorded when everything is on the disk.
-    fn sealed(&mut self, node: usize) {
+    /// Flushes the data, records a clean shutdown and exits.
+    fn exit_cleanly(&mut self, node: usize) {
         self.hosts[node].disk.data.flush();
         if !self.record(node, Identity::close_after_flush) {
             return;
         }
-        if self.engine(node).is_some_and(|engine| !engine.errors) {
-            self.promise(node, u32::MAX);
+        if self
+            .engine(node)
+            .is_some_and(|engine| !engine.fails_requests)
+        {
+            self.guarantee_early_acks(node, u32::MAX);
         }
         self.drop_engine(node);
-        self.tell_daemon(node, Input::EngineEnded(None));
+        self.send_to_daemon(node, Input::EngineExited(None));
     }
 }

@@ -1,40 +1,41 @@
-//! The secondary's half: takes a session, is torn until it has everything, then acknowledges what it applies.
+//! The secondary side of the modelled engine. It accepts a session, is inconsistent until the
+//! resync completes, and then acknowledges the operations that it applies.
 
-use super::{Frame, Part, World};
+use super::{EngineRole, Frame, World};
 use crate::sim::queue::Body;
-use cluster::controller::Report;
+use cluster::controller::EngineReport;
 use cluster::replica::{Identity, Side};
 use cluster::replica::{Relation, Replica, relation};
 
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Secondary {
     pub in_sync: bool,
-    keeps: bool,
-    /// Its data is another history than the primary's.
-    refuses: bool,
-    /// The primary has left in order.
-    left: bool,
+    preserves_conflicts: bool,
+    /// True if it refused the primary because their histories have diverged.
+    has_refused: bool,
+    /// True if the primary has shut down cleanly.
+    primary_stopped_cleanly: bool,
 }
 
 impl Secondary {
-    pub fn new(keeps: bool) -> Secondary {
+    pub fn new(preserves_conflicts: bool) -> Secondary {
         Secondary {
             in_sync: false,
-            keeps,
-            refuses: false,
-            left: false,
+            preserves_conflicts,
+            has_refused: false,
+            primary_stopped_cleanly: false,
         }
     }
 
-    pub fn report(&self, report: Report) -> Report {
-        let reason = if self.refuses {
-            "the primary's data is another history"
+    pub fn report(&self, report: EngineReport) -> EngineReport {
+        let reason = if self.has_refused {
+            "the primary's data belongs to a different history"
         } else {
             ""
         };
-        Report {
-            refused: self.refuses,
-            left: self.left,
+        EngineReport {
+            refused: self.has_refused,
+            primary_stopped_cleanly: self.primary_stopped_cleanly,
             reason: reason.into(),
             ..report
         }
@@ -46,9 +47,9 @@ impl World {
         match self.hosts[node]
             .engine
             .as_mut()
-            .map(|engine| &mut engine.part)
+            .map(|engine| &mut engine.role)
         {
-            Some(Part::Secondary(secondary)) => Some(secondary),
+            Some(EngineRole::Secondary(secondary)) => Some(secondary),
             _ => None,
         }
     }
@@ -59,63 +60,65 @@ impl World {
         }
     }
 
-    pub(super) fn hear_connect(&mut self, node: usize, session: u32) {
+    pub(super) fn on_connect(&mut self, node: usize, session: u32) {
         let Some(engine) = self.engine(node) else {
             return;
         };
-        if engine.follows() && engine.session == 0 {
-            engine.open(session);
+        if engine.is_secondary() && engine.session == 0 {
+            engine.open_session(session);
             let network = self.best_network();
             self.send(node, 1 - node, network, Body::Accept { session });
         }
     }
 
-    pub(super) fn secondary_hears(&mut self, node: usize, frame: Frame) {
+    pub(super) fn secondary_receive(&mut self, node: usize, frame: Frame) {
         match frame {
             Frame::Begin(sender) => self.admit(node, &sender),
             Frame::Copy(has) => {
                 let data = &mut self.hosts[node].disk.data;
-                data.has = has;
+                data.applied = has;
                 data.stable &= has;
-                self.say(node, Frame::Copied);
+                self.send_frame(node, Frame::Copied);
             }
             Frame::Op { op, fsync } => self.apply(node, op, fsync),
             Frame::Done(sender) => self.adopt(node, &sender),
             Frame::Leave => {
                 self.hosts[node].disk.data.flush();
                 if self.record(node, Identity::close_after_flush) {
-                    self.with_secondary(node, |secondary| secondary.left = true);
-                    self.tell(node);
-                    self.say(node, Frame::Left);
+                    self.with_secondary(node, |secondary| secondary.primary_stopped_cleanly = true);
+                    self.report_to_daemon(node);
+                    self.send_frame(node, Frame::LeaveAcked);
                 }
             }
             _ => {}
         }
     }
 
-    /// Whether what is here may be overwritten; it is torn from here until it has everything.
+    /// Decides whether the local data may be overwritten. If so, the copy is inconsistent until the
+    /// resync completes.
     fn admit(&mut self, node: usize, sender: &Identity) {
-        let theirs = &Replica::of(sender, &sender.boot_id, self.config.durable);
-        let keeps = self
+        let theirs = &Replica::from_identity(sender, &sender.boot_id, self.config.durable);
+        let preserves_conflicts = self
             .secondary(node)
-            .is_some_and(|secondary| secondary.keeps);
-        let fits = match relation(&self.hosts[node].disk.replica, theirs) {
+            .is_some_and(|secondary| secondary.preserves_conflicts);
+        let may_overwrite = match relation(&self.hosts[node].disk.replica, theirs) {
             Relation::Behind | Relation::Same | Relation::Empty => true,
-            Relation::Parted { .. } => keeps,
+            Relation::Diverged { .. } => preserves_conflicts,
             Relation::Ahead | Relation::Unrelated => false,
         };
-        if !fits {
-            self.with_secondary(node, |secondary| secondary.refuses = true);
+        if !may_overwrite {
+            self.with_secondary(node, |secondary| secondary.has_refused = true);
             return self.end_session(node);
         }
         let boot = self.hosts[node].boot_id();
         let follow = |identity: &mut Option<Identity>| {
             identity
                 .get_or_insert_with(|| Identity::join(sender, "simulated", &boot))
-                .follow(boot);
+                .begin_receiving(boot);
         };
         // The deliberate defect still creates the replica, or no first copy would ever finish.
-        let is_skipped = self.bad.follows_unrecorded && self.hosts[node].disk.identity.is_some();
+        let is_skipped =
+            self.bad.inconsistency_unrecorded && self.hosts[node].disk.identity.is_some();
         if !is_skipped && !self.record_or_create(node, follow) {
             return;
         }
@@ -124,29 +127,31 @@ impl World {
             .as_ref()
             .map_or(0, |engine| engine.session);
         self.with_secondary(node, |secondary| {
-            (secondary.refuses, secondary.left) = (false, false)
+            (secondary.has_refused, secondary.primary_stopped_cleanly) = (false, false)
         });
-        self.tell(node);
-        let theirs = self.hosts[1 - node].disk.data.has;
-        let old = self.hosts[node].disk.data.has;
-        let broken = self.ledger.overwritten(node, old, theirs, keeps);
-        self.broken(node, broken);
-        // Half a copy: some of what was here is gone.
-        let chance = u128::from(self.rng.number()) << 64 | u128::from(self.rng.number());
+        self.report_to_daemon(node);
+        let theirs = self.hosts[1 - node].disk.data.applied;
+        let old = self.hosts[node].disk.data.applied;
+        let broken = self
+            .ledger
+            .begin_overwrite(node, old, theirs, preserves_conflicts);
+        self.report_violation(node, broken);
+        // Model a partial resync, in which a random part of the old data is gone.
+        let chance = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
         let data = &mut self.hosts[node].disk.data;
-        data.has &= chance;
+        data.applied &= chance;
         data.stable &= chance;
-        self.say(node, Frame::Torn);
+        self.send_frame(node, Frame::Inconsistent);
     }
 
     fn apply(&mut self, node: usize, op: u32, fsync: bool) {
         let data = &mut self.hosts[node].disk.data;
-        data.has |= 1 << op;
+        data.applied |= 1 << op;
         if fsync {
             data.stable |= 1 << op;
         }
-        self.ledger.applied(node, op);
-        self.say(node, Frame::Acked(op));
+        self.ledger.record_applied(node, op);
+        self.send_frame(node, Frame::Acked(op));
     }
 
     fn adopt(&mut self, node: usize, sender: &Identity) {
@@ -154,27 +159,29 @@ impl World {
         let boot = self.hosts[node].boot_id();
         let adopt = |identity: &mut Identity| {
             identity.adopt(sender);
-            identity.now_in_sync(Side::Secondary, boot);
+            identity.record_in_sync(Side::Secondary, boot);
         };
         if !self.record(node, adopt) {
             return;
         }
-        self.hosts[node].doubtful = false;
-        // One that comes late is of a generation that the primary has left.
+        self.hosts[node].rolled_back = false;
+        // A late frame belongs to a generation that the primary has already left, so skip the
+        // check.
         if self.hosts[1 - node].disk.replica.current == Some(sender.current) {
             let data = self.data();
-            let broken = self.ledger.in_sync(node, data);
-            self.broken(node, broken);
+            let broken = self.ledger.record_in_sync(node, data);
+            self.report_violation(node, broken);
         }
         self.with_secondary(node, |secondary| secondary.in_sync = true);
-        self.tell(node);
-        self.say(node, Frame::InSync);
+        self.report_to_daemon(node);
+        self.send_frame(node, Frame::InSync);
     }
 
-    /// Stopped by the operator: the primary is to go on at once.
-    pub(in crate::sim) fn say_leaving(&mut self, node: usize) {
+    /// Tells the primary that the operator has stopped this secondary, so that it continues
+    /// degraded immediately.
+    pub(in crate::sim) fn send_leaving(&mut self, node: usize) {
         if self.secondary(node).is_some() {
-            self.say(node, Frame::Leaving);
+            self.send_frame(node, Frame::Leaving);
         }
     }
 }

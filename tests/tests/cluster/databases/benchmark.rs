@@ -2,7 +2,7 @@
 //! were acknowledged; the ledger clients beside them do. Their own tables are checked for an
 //! invariant that every complete transaction preserves.
 
-use super::{Proof, SOON};
+use super::{DatabaseCluster, WAIT_TIMEOUT};
 use std::fs::File;
 use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
@@ -80,7 +80,7 @@ fn sysbench(host: &Host, address: Ipv4Addr) -> Command {
 }
 
 /// For a product without a benchmark, these methods do nothing.
-impl Proof<'_> {
+impl DatabaseCluster<'_> {
     /// Starts the benchmark on the hub. Its output goes to a log of the scenario.
     pub(super) fn start_benchmark(&self) -> Option<Child> {
         let hub = &self.site.hub;
@@ -104,7 +104,7 @@ impl Proof<'_> {
             count.and_then(|count| count.parse().ok()).expect(&output)
         };
         let target = commits() + COMMITS_BEFORE_FAULT;
-        wait_for(SOON, || (commits() >= target).then_some(()))
+        wait_for(WAIT_TIMEOUT, || (commits() >= target).then_some(()))
             .expect("the benchmark commits no transactions");
     }
 
@@ -114,8 +114,10 @@ impl Proof<'_> {
         let Some((benchmark, mut process)) = self.product.benchmark.zip(process) else {
             return;
         };
-        wait_for(SOON, || process.try_wait().expect("poll the benchmark"))
-            .expect("the benchmark did not notice the loss of its server");
+        wait_for(WAIT_TIMEOUT, || {
+            process.try_wait().expect("poll the benchmark")
+        })
+        .expect("the benchmark did not notice the loss of its server");
         let output = self.sql(benchmark.invariant);
         let values: Vec<&str> = output.lines().collect();
         assert!(

@@ -1,11 +1,12 @@
-//! The database works on the other node while the first one is away; the first one returns and is brought up to date beneath
-//! the work. The server is never stopped, no client loses its connection, nothing acknowledged is missing, and both copies are
-//! equal.
+//! The database runs on the second node while the first is down. The first node returns and is
+//! resynchronised under load. The server is never stopped, no client loses its connection, no
+//! acknowledged transaction is missing, and both copies end up equal.
 //!
-//! Some thousand transactions here; `UNDERSTUDY_WORK=300` by hand works so many seconds.
+//! By default, the degraded phase lasts a few thousand transactions. `UNDERSTUDY_WORK=300` makes it
+//! last that many seconds.
 
 use super::products::{mariadb, postgresql};
-use super::{Product, Proof, SOON};
+use super::{DatabaseCluster, Product, WAIT_TIMEOUT};
 use std::fs;
 use std::time::{Duration, Instant};
 use tests::cluster::{MODULE, Site};
@@ -13,29 +14,29 @@ use tests::lab::scenario;
 use tests::rng::{Rng, seed};
 use tests::sql::Clients;
 
-/// Transactions on the other node, where no time is asked for.
+/// The number of transactions in the degraded phase if no duration is specified.
 const TRANSACTIONS: u32 = 4000;
-/// What each client gets done before the next thing happens.
-const SOME: u32 = 100;
+/// The number of transactions that each client completes before the next step.
+const STEP_TRANSACTIONS: u32 = 100;
 const LIMIT: Duration = Duration::from_secs(300);
 
-fn work_alone(clients: &Clients, seconds: u64) {
+fn run_degraded(clients: &Clients, seconds: u64) {
     if seconds == 0 {
         return clients.wait_acknowledged(TRANSACTIONS, LIMIT);
     }
-    // The time is what is asked for: no event ends it.
-    let end = Instant::now() + Duration::from_secs(seconds);
-    while let left = end.saturating_duration_since(Instant::now())
-        && !left.is_zero()
+    // This phase is defined by its duration, so there is no event to wait for.
+    let deadline = Instant::now() + Duration::from_secs(seconds);
+    while let remaining = deadline.saturating_duration_since(Instant::now())
+        && !remaining.is_zero()
     {
-        std::thread::sleep(left.min(Duration::from_secs(10)));
-        clients.wait_each(1, SOON);
+        std::thread::sleep(remaining.min(Duration::from_secs(10)));
+        clients.wait_each(1, WAIT_TIMEOUT);
     }
 }
 
-/// What the engine of `leader` says of its last resync.
-fn resync_of(site: &Site, leader: usize) -> String {
-    let log = site.nodes[leader]
+/// Returns the statistics of the last resync from the engine log of `primary`.
+fn last_resync_summary(site: &Site, primary: usize) -> String {
+    let log = site.nodes[primary]
         .host
         .dir
         .join("run")
@@ -47,11 +48,11 @@ fn resync_of(site: &Site, leader: usize) -> String {
         .find_map(|line| line.split_once("resync done"));
     last.map_or_else(
         || "no resync".to_owned(),
-        |(_, figures)| figures.trim().to_owned(),
+        |(_, statistics)| statistics.trim().to_owned(),
     )
 }
 
-fn work_and_return(name: &'static str, product: Product) {
+fn run_failback_test(name: &'static str, product: Product) {
     let seconds: u64 = std::env::var("UNDERSTUDY_WORK").map_or(0, |text| {
         text.parse()
             .expect("UNDERSTUDY_WORK is a number of seconds")
@@ -60,56 +61,55 @@ fn work_and_return(name: &'static str, product: Product) {
         name,
         LIMIT * 2 + Duration::from_secs(seconds * 2),
         move |lab| {
-            let mut proof = Proof::begin(lab, &product);
-            let clients = proof.clients(&mut Rng::new(seed(name)));
-            proof.host_dies(0, clients);
-            let since = product.since.map(|question| proof.sql(question));
-            let clients = proof.start_clients();
-            work_alone(&clients, seconds);
-            let alone = clients.progress();
-            clients.mark();
-            proof.site.power_on(0);
-            let began = Instant::now();
-            proof.site.wait_roles(1);
-            let took = began.elapsed();
-            // Nobody was disconnected.
-            clients.wait_each(SOME, SOON);
-            let meanwhile = clients.progress();
-            proof.site.nodes[1].operate(["verify", MODULE]);
-            clients.wait_each(SOME, SOON);
+            let mut cluster = DatabaseCluster::start(lab, &product);
+            let clients = cluster.start_warm_clients(&mut Rng::new(seed(name)));
+            cluster.kill_primary_host(0, clients);
+            let start_time = product.start_time_sql.map(|query| cluster.sql(query));
+            let clients = cluster.start_clients();
+            run_degraded(&clients, seconds);
+            let degraded = clients.progress();
+            clients.reset_latency();
+            cluster.site.power_on(0);
+            let started_at = Instant::now();
+            cluster.site.wait_roles(1);
+            let resync_time = started_at.elapsed();
+            // Every client must still be connected.
+            clients.wait_each(STEP_TRANSACTIONS, WAIT_TIMEOUT);
+            let during_resync = clients.progress();
+            cluster.site.nodes[1].run_cli(["verify", MODULE]);
+            clients.wait_each(STEP_TRANSACTIONS, WAIT_TIMEOUT);
             assert_eq!(
-                since,
-                product.since.map(|question| proof.sql(question)),
-                "the server was started again"
+                start_time,
+                product.start_time_sql.map(|query| cluster.sql(query)),
+                "the server was restarted"
             );
             eprintln!(
-                "{name}: {} transactions alone; in sync {:.2} s after the other daemon was there ({}), longest pause {:.3} s, \
-             longest transaction {:.3} s (alone: {:.3} s, {:.3} s); with the verification {:.3} s",
-                alone.all(),
-                took.as_secs_f64(),
-                resync_of(&proof.site, 1),
-                meanwhile.gap.as_secs_f64(),
-                meanwhile.wait.as_secs_f64(),
-                alone.gap.as_secs_f64(),
-                alone.wait.as_secs_f64(),
-                clients.progress().gap.as_secs_f64(),
+                "{name}: {} transactions while degraded; in sync {:.2} s after the other daemon started ({}), longest pause {:.3} s, longest transaction {:.3} s (while degraded: {:.3} s, {:.3} s); including verify {:.3} s",
+                degraded.total(),
+                resync_time.as_secs_f64(),
+                last_resync_summary(&cluster.site, 1),
+                during_resync.longest_gap.as_secs_f64(),
+                during_resync.longest_latency.as_secs_f64(),
+                degraded.longest_gap.as_secs_f64(),
+                degraded.longest_latency.as_secs_f64(),
+                clients.progress().longest_gap.as_secs_f64(),
             );
-            proof.swap(1, clients);
-            // And on where it was before.
-            let clients = proof.start_clients();
-            clients.wait_each(SOME, SOON);
-            proof.must_hold(&clients.after_crash());
-            proof.end(0);
+            cluster.swap(1, clients);
+            // The database must also work on the original node.
+            let clients = cluster.start_clients();
+            clients.wait_each(STEP_TRANSACTIONS, WAIT_TIMEOUT);
+            cluster.assert_transactions_present(&clients.stop_and_join());
+            cluster.finish(0);
         },
     );
 }
 
 #[test]
-fn postgresql_works_on_while_the_first_node_returns() {
-    work_and_return("c-failback-pg", postgresql());
+fn postgresql_stays_available_during_failback_resync() {
+    run_failback_test("c-failback-pg", postgresql());
 }
 
 #[test]
-fn mariadb_works_on_while_the_first_node_returns() {
-    work_and_return("c-failback-maria", mariadb());
+fn mariadb_stays_available_during_failback_resync() {
+    run_failback_test("c-failback-maria", mariadb());
 }

@@ -2,7 +2,7 @@
 //! forced stop kills the server, and it recovers on the same node with every acknowledged row.
 
 use super::products::mysql;
-use super::{Proof, ROUND, WITH_WITNESS};
+use super::{DatabaseCluster, ROUND_TIMEOUT, WITH_WITNESS};
 use rustix::process::Signal;
 use tests::cluster::MODULE;
 use tests::hosts::kill;
@@ -21,33 +21,33 @@ const SHORTER_WAITS: [(&str, &str); 2] = [
 #[test]
 fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
     with_mysql(|flavor| {
-        scenario(NAME, ROUND, move |lab| {
+        scenario(NAME, ROUND_TIMEOUT, move |lab| {
             let product = mysql();
-            let proof = Proof::with(lab, &product, WITH_WITNESS, &SHORTER_WAITS);
-            let primary = &proof.site.nodes[0];
+            let cluster = DatabaseCluster::start_with(lab, &product, WITH_WITNESS, &SHORTER_WAITS);
+            let primary = &cluster.site.nodes[0];
             let find_server = || {
                 let mut processes = primary.host.processes().into_iter();
                 let server = processes.find(|(_, line)| line.starts_with(&flavor.server()));
-                server.expect("the server runs on the first node").0
+                server.expect("the server is running on the first node").0
             };
-            let clients = proof.clients(&mut Rng::new(seed(NAME)));
+            let clients = cluster.start_warm_clients(&mut Rng::new(seed(NAME)));
             let hung = find_server();
             // A stopped process handles no SIGTERM, so only the forced stop can end it.
             kill(hung, Signal::STOP);
-            let acknowledged = clients.after_loss();
-            proof.until_served();
-            proof.site.wait_roles(0);
+            let acknowledged = clients.join();
+            cluster.wait_until_available();
+            cluster.site.wait_roles(0);
             assert_ne!(find_server(), hung);
-            let log = primary.operate(["log", MODULE]);
+            let log = primary.run_cli(["log", MODULE]);
             for expected in [
                 "MySQL did not respond to 'SELECT 1'",
                 "forcing MySQL to stop",
             ] {
                 assert!(log.contains(expected), "`{expected}` is missing:\n{log}");
             }
-            proof.must_hold(&acknowledged);
-            (product.examine)(&proof.site.hub, proof.address);
-            proof.end(0);
+            cluster.assert_transactions_present(&acknowledged);
+            (product.check_integrity)(&cluster.site.hub, cluster.address);
+            cluster.finish(0);
         });
     });
 }

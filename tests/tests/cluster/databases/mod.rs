@@ -1,8 +1,8 @@
-//! Databases made from the module templates, under real daemons. The primary's host dies at a
-//! random moment under load, and the module is swapped under load. Afterwards every acknowledged
-//! transaction must be present, and the database's own checker must find nothing.
+//! Runs databases created from the module templates under real daemons. The primary's host dies at
+//! a random moment under load, and the module is switched over under load. Afterwards, every
+//! acknowledged transaction must be present, and the database's own checker must find no errors.
 //!
-//! The cluster is set up with the commands that the README gives.
+//! The cluster is set up with the commands from the README.
 //!
 //! The tests run one round. `UNDERSTUDY_ROUNDS=10` runs more, and in every third round the host
 //! dies just after a gigabyte was written.
@@ -26,74 +26,77 @@ use tests::hosts::Host;
 use tests::lab::{Lab, scenario};
 use tests::mysql::with_mysql;
 use tests::rng::{Rng, seed};
-use tests::sql::{COUNT, Clients, TABLE, must_hold};
+use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost};
 use tests::tree::Ignore;
 
-/// For a whole round: a start after a crash, a first copy, an examination, on a busy machine.
-const ROUND: Duration = Duration::from_secs(240);
-const SOON: Duration = Duration::from_secs(240);
-/// For one question whether anybody serves: a connection to a host that is gone would wait longer.
-const GLANCE: Duration = Duration::from_secs(3);
+/// The timeout for one round on a busy machine: crash recovery, a full resync and an integrity
+/// check.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(240);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
+/// The timeout for one availability probe. A connection to a dead host would otherwise take longer
+/// to fail.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const CLIENTS: u32 = 4;
 const WITH_WITNESS: Setup = Setup {
     witness: true,
-    ..Setup::USUAL
+    ..Setup::DEFAULT
 };
-/// A client whose question had arrived when the host died would wait for two hours: nothing is left to be sent, so nobody tells
-/// it that its connection is over.
-const IMPATIENT: &str = "cd /proc/sys/net/ipv4; echo 1 > tcp_keepalive_time; echo 1 > tcp_keepalive_intvl; echo 5 > tcp_keepalive_probes";
+/// Enables aggressive TCP keepalive. A client whose query had been delivered when the host died has
+/// nothing left to send, so it would otherwise wait two hours to notice.
+const FAST_KEEPALIVE_SCRIPT: &str = "cd /proc/sys/net/ipv4; echo 1 > tcp_keepalive_time; echo 1 > tcp_keepalive_intvl; echo 5 > tcp_keepalive_probes";
 
-/// A database, and how it is used from outside.
+/// A database product, and the commands that use it from a client.
 struct Product {
     template: &'static str,
-    /// Whose directories they are.
+    /// The user that owns its directories.
     user: &'static str,
-    /// What is replicated, given the scenario's own directory.
+    /// Returns the directories to replicate, given the scenario's directory.
     directories: fn(&Path) -> Vec<PathBuf>,
-    /// What a boot of a host brings.
+    /// Prepares a host after each boot.
     on_boot: fn(&Host),
-    /// Settings of the module, besides those that every mirror has.
+    /// Returns the module's settings, in addition to those common to all mirrors.
     settings: fn(&[PathBuf]) -> Vec<String>,
-    /// Makes an empty database that clients of other hosts may use.
+    /// Creates an empty database that accepts remote clients.
     initialise: fn(&Host, &[PathBuf]),
-    /// A shell on that host that reads statements and ends at the first error.
+    /// Returns a SQL shell that reads statements and exits at the first error.
     shell: Shell,
     echo: fn(u32) -> String,
-    /// Succeeds when the database answers.
-    alive: &'static str,
-    /// What goes before the statement that makes the table, so that it is a new one.
-    anew: &'static str,
-    /// The database's own examination of itself, from outside.
-    examine: fn(&Host, Ipv4Addr),
-    /// Writes a gigabyte.
-    heavy: Option<&'static str>,
-    /// Says since when this server runs.
-    since: Option<&'static str>,
-    /// What the module excludes.
+    /// A statement that succeeds when the database is available.
+    probe_sql: &'static str,
+    /// A prefix for the `CREATE TABLE` statement that replaces any existing table.
+    recreate_prefix: &'static str,
+    /// Runs the database's own integrity check from a client.
+    check_integrity: fn(&Host, Ipv4Addr),
+    /// A statement that writes a gigabyte.
+    bulk_write_sql: Option<&'static str>,
+    /// A query for the server's start time.
+    start_time_sql: Option<&'static str>,
+    /// The paths that the module excludes.
     excluded: &'static [&'static str],
-    /// The standard benchmark that runs beside the clients in [`prove`].
+    /// The standard benchmark that runs beside the clients in [`run_failover_test`].
     benchmark: Option<&'static Benchmark>,
 }
 
-struct Proof<'a> {
+struct DatabaseCluster<'a> {
     site: Site,
     product: &'a Product,
     address: Ipv4Addr,
 }
 
-impl Proof<'_> {
-    /// The module serves on `a`, with an empty database.
-    fn begin<'a>(lab: &std::sync::Arc<Lab>, product: &'a Product) -> Proof<'a> {
-        Proof::with(lab, product, WITH_WITNESS, &[])
+impl DatabaseCluster<'_> {
+    /// Starts a cluster with an empty database, served by `a`.
+    fn start<'a>(lab: &std::sync::Arc<Lab>, product: &'a Product) -> DatabaseCluster<'a> {
+        DatabaseCluster::start_with(lab, product, WITH_WITNESS, &[])
     }
 
-    /// Like [`Proof::begin`], with another cluster and with `edits` to the generated `module.toml`.
-    fn with<'a>(
+    /// Like [`DatabaseCluster::start`], with other cluster settings and with `edits` to the
+    /// generated `module.toml`.
+    fn start_with<'a>(
         lab: &std::sync::Arc<Lab>,
         product: &'a Product,
         setup: Setup,
         edits: &[(&str, &str)],
-    ) -> Proof<'a> {
+    ) -> DatabaseCluster<'a> {
         let dirs = (product.directories)(&lab.dir);
         let mut site = Site::for_template(lab, setup, dirs.clone(), Box::new(product.on_boot));
         for node in &site.nodes {
@@ -105,31 +108,31 @@ impl Proof<'_> {
                     "700",
                     "-o",
                     product.user,
-                    dir.to_str().expect("a plain name"),
+                    dir.to_str().expect("the path is valid UTF-8"),
                 ]);
             }
         }
         (product.initialise)(&site.nodes[0].host, &dirs);
-        site.hub.run(["sh", "-c", IMPATIENT]);
+        site.hub.run(["sh", "-c", FAST_KEEPALIVE_SCRIPT]);
         let address = site.address(101);
         let mut settings = vec![format!("address={address}/24"), "unit=none".to_owned()];
         settings.extend((product.settings)(&dirs));
-        site.make_edited(product.template, &settings, edits);
-        let proof = Proof {
+        site.create_from_template_with_edits(product.template, &settings, edits);
+        let cluster = DatabaseCluster {
             site,
             product,
             address,
         };
-        proof.until_served();
-        proof
+        cluster.wait_until_available();
+        cluster
     }
 
-    /// What statements print, if none is refused.
-    fn try_sql(&self, statements: &str, limit: Duration) -> Option<String> {
-        self.try_sql_at(self.address, statements, limit)
+    /// Runs `statements` and returns their output, or `None` if any fails.
+    fn try_sql(&self, statements: &str, timeout: Duration) -> Option<String> {
+        self.try_sql_at(self.address, statements, timeout)
     }
 
-    fn try_sql_at(&self, address: Ipv4Addr, statements: &str, limit: Duration) -> Option<String> {
+    fn try_sql_at(&self, address: Ipv4Addr, statements: &str, timeout: Duration) -> Option<String> {
         let mut shell = (self.product.shell)(&self.site.hub, address);
         let mut child = shell
             .stdin(Stdio::piped())
@@ -142,10 +145,10 @@ impl Proof<'_> {
             .take()
             .expect("stdin is piped")
             .write_all(statements.as_bytes());
-        if wait_for(limit, || child.try_wait().expect("wait for a shell")).is_none() {
+        if wait_for(timeout, || child.try_wait().expect("wait for a shell")).is_none() {
             let _ = child.kill();
         }
-        let output = child.wait_with_output().expect("read what a shell says");
+        let output = child.wait_with_output().expect("read the shell's output");
         output
             .status
             .success()
@@ -153,26 +156,28 @@ impl Proof<'_> {
     }
 
     fn sql(&self, statements: &str) -> String {
-        self.try_sql(statements, ROUND)
-            .unwrap_or_else(|| panic!("refused: {statements}"))
+        self.try_sql(statements, ROUND_TIMEOUT)
+            .unwrap_or_else(|| panic!("SQL failed: {statements}"))
     }
 
-    /// From now until the database answers.
-    fn until_served(&self) -> Duration {
-        let begin = Instant::now();
-        let served = wait_for(SOON, || self.try_sql(self.product.alive, GLANCE));
+    /// Waits until the database responds, and returns how long that took.
+    fn wait_until_available(&self) -> Duration {
+        let started_at = Instant::now();
+        let served = wait_for(WAIT_TIMEOUT, || {
+            self.try_sql(self.product.probe_sql, PROBE_TIMEOUT)
+        });
         assert!(
             served.is_some(),
-            "nobody serves: {:#}, {:#}",
-            self.site.nodes[0].shown(),
-            self.site.nodes[1].shown()
+            "the database is not available: {:#}, {:#}",
+            self.site.nodes[0].module_status(),
+            self.site.nodes[1].module_status()
         );
-        begin.elapsed()
+        started_at.elapsed()
     }
 
-    /// Clients at a new table.
+    /// Recreates the ledger table and starts the clients.
     fn start_clients(&self) -> Clients {
-        self.sql(&format!("{}{TABLE}", self.product.anew));
+        self.sql(&format!("{}{CREATE_TABLE}", self.product.recreate_prefix));
         Clients::start(
             CLIENTS,
             || (self.product.shell)(&self.site.hub, self.address),
@@ -180,44 +185,53 @@ impl Proof<'_> {
         )
     }
 
-    /// The same, after a random number of transactions.
-    fn clients(&self, rng: &mut Rng) -> Clients {
+    /// Starts the clients and waits for a random number of transactions.
+    fn start_warm_clients(&self, rng: &mut Rng) -> Clients {
         let clients = self.start_clients();
-        clients.wait_acknowledged(200 + rng.below(1500) as u32, SOON);
+        clients.wait_acknowledged(200 + rng.below(1500) as u32, WAIT_TIMEOUT);
         clients
     }
 
-    fn must_hold(&self, acknowledged: &[u32]) {
-        let silent = if self.product.template == "firebird" {
+    fn assert_transactions_present(&self, acknowledged: &[u32]) {
+        let no_heading = if self.product.template == "firebird" {
             "SET HEADING OFF;\n"
         } else {
             ""
         };
-        must_hold(&self.sql(&format!("{silent}{COUNT}")), acknowledged);
+        assert_no_rows_lost(
+            &self.sql(&format!("{no_heading}{COUNT_ROWS}")),
+            acknowledged,
+        );
     }
 
-    /// The host of `leader` dies; until the other one serves.
-    fn host_dies(&mut self, leader: usize, clients: Clients) -> Duration {
-        self.site.power_off(leader);
-        let outage = self.until_served();
-        self.must_hold(&clients.after_crash());
-        (self.product.examine)(&self.site.hub, self.address);
+    /// Powers off the host of `primary`, checks the data on the other node, and returns the length
+    /// of the outage.
+    fn kill_primary_host(&mut self, primary: usize, clients: Clients) -> Duration {
+        self.site.power_off(primary);
+        let outage = self.wait_until_available();
+        self.assert_transactions_present(&clients.stop_and_join());
+        (self.product.check_integrity)(&self.site.hub, self.address);
         outage
     }
 
-    /// Kills the host of `leader` under load and returns the length of the outage.
-    fn host_dies_under_load(&mut self, leader: usize, heavy: bool, rng: &mut Rng) -> Duration {
+    /// Kills the host of `primary` under load and returns the length of the outage.
+    fn kill_primary_host_under_load(
+        &mut self,
+        primary: usize,
+        heavy: bool,
+        rng: &mut Rng,
+    ) -> Duration {
         let benchmark = self.start_benchmark();
-        let clients = self.clients(rng);
-        let heavy = self.product.heavy.filter(|_| heavy);
+        let clients = self.start_warm_clients(rng);
+        let heavy = self.product.bulk_write_sql.filter(|_| heavy);
         if let Some(heavy) = heavy {
             self.sql(heavy);
         }
         self.wait_for_benchmark_commits();
-        let outage = self.host_dies(leader, clients);
+        let outage = self.kill_primary_host(primary, clients);
         self.verify_benchmark(benchmark);
         eprintln!(
-            "{}: served again after {:.2} s, heavy: {}",
+            "{}: available again after {:.2} s, heavy: {}",
             self.product.template,
             outage.as_secs_f64(),
             heavy.is_some()
@@ -225,38 +239,39 @@ impl Proof<'_> {
         outage
     }
 
-    /// Swaps the module away from `leader` under load.
-    fn swap_under_load(&self, leader: usize, rng: &mut Rng) {
+    /// Switches the module over from `primary` under load.
+    fn swap_under_load(&self, primary: usize, rng: &mut Rng) {
         let benchmark = self.start_benchmark();
-        let clients = self.clients(rng);
+        let clients = self.start_warm_clients(rng);
         self.wait_for_benchmark_commits();
-        self.swap(leader, clients);
+        self.swap(primary, clients);
         self.verify_benchmark(benchmark);
     }
 
-    /// `leader` hands over while those clients work.
-    fn swap(&self, leader: usize, clients: Clients) {
-        self.site.nodes[leader].operate(["swap", MODULE, "--no-wait"]);
-        let acknowledged = clients.after_loss();
-        let outage = self.until_served();
+    /// Switches the module over from `primary` while `clients` are running.
+    fn swap(&self, primary: usize, clients: Clients) {
+        self.site.nodes[primary].run_cli(["swap", MODULE, "--no-wait"]);
+        let acknowledged = clients.join();
+        let outage = self.wait_until_available();
         eprintln!(
-            "{}: swapped, served again after {:.2} s",
+            "{}: switched over, available again after {:.2} s",
             self.product.template,
             outage.as_secs_f64()
         );
-        self.must_hold(&acknowledged);
-        self.site.wait_roles(1 - leader);
+        self.assert_transactions_present(&acknowledged);
+        self.site.wait_roles(1 - primary);
     }
 
-    /// `leader` serves; both copies are equal, says the product, and then the judge.
-    fn end(self, leader: usize) {
-        // No difference is exit code 0.
-        self.site.nodes[leader].operate(["verify", MODULE]);
-        self.site.nodes[0].operate(["stop", MODULE]);
+    /// Stops the module and checks that both copies are equal, first with `verify` and then with
+    /// the independent tree comparison.
+    fn finish(self, primary: usize) {
+        // `verify` exits with 0 only if there are no differences.
+        self.site.nodes[primary].run_cli(["verify", MODULE]);
+        self.site.nodes[0].run_cli(["stop", MODULE]);
         self.site.stop_everywhere();
-        // What was allocated and never written is a hole to the kernel until somebody reads it, and a server reads its log when it
-        // starts.
-        self.site.must_be_equal_but(
+        // The kernel reports an allocated but unwritten range as a hole until it is read, and a
+        // server reads its log when it starts.
+        self.site.assert_trees_equal_except(
             self.product.excluded,
             &Ignore {
                 holes: true,
@@ -266,37 +281,37 @@ impl Proof<'_> {
     }
 }
 
-fn prove(name: &'static str, product: Product) {
+fn run_failover_test(name: &'static str, product: Product) {
     let rounds: u32 = std::env::var("UNDERSTUDY_ROUNDS").map_or(1, |text| {
         text.parse().expect("UNDERSTUDY_ROUNDS is a number")
     });
-    scenario(name, ROUND * (rounds + 1), move |lab| {
-        let mut proof = Proof::begin(lab, &product);
+    scenario(name, ROUND_TIMEOUT * (rounds + 1), move |lab| {
+        let mut cluster = DatabaseCluster::start(lab, &product);
         let mut rng = Rng::new(seed(name));
-        let mut leader = 0;
+        let mut primary = 0;
         if let Some(benchmark) = product.benchmark {
-            (benchmark.prepare)(&proof.site.hub, proof.address);
-            // The host loss then hits a node that became primary by a swap.
-            proof.swap_under_load(leader, &mut rng);
-            leader = 1;
+            (benchmark.prepare)(&cluster.site.hub, cluster.address);
+            // The host loss then hits a node that became primary by a switchover.
+            cluster.swap_under_load(primary, &mut rng);
+            primary = 1;
         }
         let mut outages = Vec::new();
         for round in 0..rounds {
-            outages.push(proof.host_dies_under_load(leader, round % 3 == 2, &mut rng));
-            proof.site.power_on(leader);
-            leader = 1 - leader;
-            proof.site.wait_roles(leader);
+            outages.push(cluster.kill_primary_host_under_load(primary, round % 3 == 2, &mut rng));
+            cluster.site.power_on(primary);
+            primary = 1 - primary;
+            cluster.site.wait_roles(primary);
         }
         outages.sort();
-        eprintln!("{name}: served again after {outages:.2?}");
-        proof.swap_under_load(leader, &mut rng);
-        proof.end(1 - leader);
+        eprintln!("{name}: available again after {outages:.2?}");
+        cluster.swap_under_load(primary, &mut rng);
+        cluster.finish(1 - primary);
     });
 }
 
 #[test]
 fn postgresql_loses_nothing_under_pgbench() {
-    prove("c-postgresql", postgresql());
+    run_failover_test("c-postgresql", postgresql());
 }
 
 #[test]
@@ -305,16 +320,16 @@ fn mysql_loses_nothing_under_sysbench() {
         if testbed::run(Command::new("sysbench").arg("--version"), "").is_err() {
             return testbed::skip("sysbench is not installed: run tests/setup");
         }
-        prove("c-mysql", mysql());
+        run_failover_test("c-mysql", mysql());
     });
 }
 
 #[test]
 fn mariadb_loses_nothing() {
-    prove("c-mariadb", mariadb());
+    run_failover_test("c-mariadb", mariadb());
 }
 
 #[test]
 fn firebird_loses_nothing() {
-    prove("c-firebird", firebird());
+    run_failover_test("c-firebird", firebird());
 }

@@ -1,4 +1,4 @@
-//! The databases, and how each is made, used and examined from outside.
+//! The database products, and how each is initialised, queried and checked from a client.
 
 use super::Product;
 use super::benchmark::{PGBENCH, SYSBENCH};
@@ -16,24 +16,24 @@ pub fn postgresql() -> Product {
         template: "postgresql",
         user: "postgres",
         directories: |lab| vec![lab.join("db")],
-        on_boot: fresh_run,
+        on_boot: mount_empty_run,
         settings: |dirs| {
-            let words = "-c listen_addresses=* -c unix_socket_directories=/run -c shared_buffers=64MB -c max_wal_size=2GB";
-            // To try others by hand; the last one counts.
-            let more = std::env::var("UNDERSTUDY_OPTIONS").unwrap_or_default();
+            let options = "-c listen_addresses=* -c unix_socket_directories=/run -c shared_buffers=64MB -c max_wal_size=2GB";
+            // Extra options for manual experiments. The last value of an option wins.
+            let extra_options = std::env::var("UNDERSTUDY_OPTIONS").unwrap_or_default();
             vec![
                 format!("data_directory={}", dirs[0].display()),
-                format!("options={words} {more}"),
+                format!("options={options} {extra_options}"),
             ]
         },
         initialise: |host, dirs| {
             let initdb = postgresql_program("initdb");
-            let place = dirs[0].display().to_string();
+            let data_dir = dirs[0].display().to_string();
             let user = || ["setpriv"].into_iter().chain(AS_POSTGRES);
             host.run(user().chain([
                 initdb.as_str(),
                 "-D",
-                &place,
+                &data_dir,
                 "--data-checksums",
                 "-A",
                 "trust",
@@ -57,9 +57,9 @@ pub fn postgresql() -> Product {
             shell
         },
         echo: |n| format!("\\echo {n}"),
-        alive: "SELECT 1;",
-        anew: "DROP TABLE IF EXISTS ledger;",
-        examine: |host, address| {
+        probe_sql: "SELECT 1;",
+        recreate_prefix: "DROP TABLE IF EXISTS ledger;",
+        check_integrity: |host, address| {
             let examine = postgresql_program("pg_amcheck");
             let address = address.to_string();
             host.run(
@@ -76,10 +76,10 @@ pub fn postgresql() -> Product {
                 .map(|word: &str| word),
             );
         },
-        heavy: Some(
+        bulk_write_sql: Some(
             "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), 32) AS filler FROM generate_series(1, 1000000) n;",
         ),
-        since: Some("SELECT pg_postmaster_start_time();"),
+        start_time_sql: Some("SELECT pg_postmaster_start_time();"),
         excluded: &[
             "postmaster.pid",
             "pg_stat_tmp/",
@@ -103,13 +103,13 @@ pub fn mariadb() -> Product {
         initialise: |host, dirs| Flavor::Mariadb.copy_initialised(host, &dirs[0]),
         shell: |host, address| mysql_shell(Flavor::Mariadb, host, address),
         echo: |n| format!("SELECT {n};"),
-        alive: "SELECT 1;",
-        anew: "DROP TABLE IF EXISTS ledger;",
-        examine: |host, address| mysql_examine(Flavor::Mariadb, host, address),
-        heavy: Some(
+        probe_sql: "SELECT 1;",
+        recreate_prefix: "DROP TABLE IF EXISTS ledger;",
+        check_integrity: |host, address| mysql_check_integrity(Flavor::Mariadb, host, address),
+        bulk_write_sql: Some(
             "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy ENGINE=InnoDB AS SELECT seq, REPEAT(MD5(seq), 32) AS filler FROM seq_1_to_1000000;",
         ),
-        since: None,
+        start_time_sql: None,
         excluded: &["mysqld.pid", "ibtmp1", "#innodb_temp/"],
         benchmark: None,
     }
@@ -123,8 +123,8 @@ pub fn mysql() -> Product {
         settings: |dirs| mysql_settings(Flavor::Mysql, dirs),
         initialise: |host, dirs| Flavor::Mysql.copy_initialised(host, &dirs[0]),
         shell: |host, address| mysql_shell(Flavor::Mysql, host, address),
-        examine: |host, address| mysql_examine(Flavor::Mysql, host, address),
-        heavy: Some(
+        check_integrity: |host, address| mysql_check_integrity(Flavor::Mysql, host, address),
+        bulk_write_sql: Some(
             "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS \
              WITH RECURSIVE seq (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM seq WHERE n < 1000) \
              SELECT REPEAT(SHA2(a.n * 1000 + b.n, 256), 16) AS filler FROM seq a, seq b;",
@@ -135,17 +135,19 @@ pub fn mysql() -> Product {
 }
 
 fn mysql_boot(flavor: Flavor, host: &Host) {
-    fresh_run(host);
+    mount_empty_run(host);
     flavor.install(host);
 }
 
 fn mysql_settings(flavor: Flavor, dirs: &[PathBuf]) -> Vec<String> {
     let options = flavor.options().join(" ");
-    let more = std::env::var("UNDERSTUDY_OPTIONS").unwrap_or_default();
+    let extra_options = std::env::var("UNDERSTUDY_OPTIONS").unwrap_or_default();
     let mut settings = vec![
         format!("data_directory={}", dirs[0].display()),
         format!("socket={SOCKET}"),
-        format!("options={options} --bind-address=0.0.0.0 --log-error=/run/error.log {more}"),
+        format!(
+            "options={options} --bind-address=0.0.0.0 --log-error=/run/error.log {extra_options}"
+        ),
     ];
     if flavor == Flavor::Mysql {
         // The machine's own option files may be MariaDB's.
@@ -166,7 +168,7 @@ fn mysql_shell(flavor: Flavor, host: &Host, address: Ipv4Addr) -> Command {
 }
 
 /// Asserts that the server is of the right flavor and that `CHECK TABLE` accepts every table.
-fn mysql_examine(flavor: Flavor, host: &Host, address: Ipv4Addr) {
+fn mysql_check_integrity(flavor: Flavor, host: &Host, address: Ipv4Addr) {
     let version = testbed::run(&mut mysql_shell(flavor, host, address), "SELECT VERSION();");
     flavor.assert_version(&version.expect("query the server's version"));
     let report = host.run([
@@ -181,7 +183,7 @@ fn mysql_examine(flavor: Flavor, host: &Host, address: Ipv4Addr) {
     assert!(is_clean && report.contains("work.ledger"), "{report}");
 }
 
-/// Its two directories, that of the databases and that of the users, are one module.
+/// Firebird. Its two directories, for the databases and for the users, form one module.
 pub fn firebird() -> Product {
     Product {
         template: "firebird",
@@ -198,14 +200,14 @@ pub fn firebird() -> Product {
                 Path::new(FIREBIRD).join("system/security3.fdb"),
                 host.view(&dirs[1].join("security3.fdb")),
             )
-            .expect("copy the users: run tests/setup");
-            // The user and the database are made through the files: no server is needed for it.
-            let words = format!(
+            .expect("copy the security database (run tests/setup if it is missing)");
+            // Create the user and the database in embedded mode, which needs no server.
+            let arguments = format!(
                 "set -e; printf \"CREATE OR ALTER USER sysdba PASSWORD 'secret';\\n\" | isql-fb -q -user sysdba {}/security3.fdb; \
                  printf \"CREATE DATABASE '{SHOP}';\\n\" | isql-fb -q -user sysdba; chown -R firebird:firebird {FIREBIRD} /tmp/firebird",
                 dirs[1].display()
             );
-            host.run(["sh", "-c", &words]);
+            host.run(["sh", "-c", &arguments]);
         },
         shell: |host, address| {
             let mut shell = host.command("isql-fb");
@@ -216,10 +218,10 @@ pub fn firebird() -> Product {
             shell
         },
         echo: |n| format!("COMMIT;\nSET HEADING OFF;\nSELECT {n} FROM RDB$DATABASE;"),
-        alive: "SELECT 1 FROM RDB$DATABASE;",
-        anew: "SET HEADING OFF;\nRE",
-        examine: |host, address| {
-            let words = [
+        probe_sql: "SELECT 1 FROM RDB$DATABASE;",
+        recreate_prefix: "SET HEADING OFF;\nRE",
+        check_integrity: |host, address| {
+            let arguments = [
                 "fbsvcmgr",
                 &format!("{address}:service_mgr"),
                 "-user",
@@ -227,14 +229,18 @@ pub fn firebird() -> Product {
                 "-password",
                 "secret",
             ];
-            let told = host.run(words.into_iter().chain(["action_validate", "dbname", SHOP]));
-            let fine = told.contains("Validation finished")
-                && !told.contains("rror")
-                && told.contains("is ok");
-            assert!(fine, "{told}");
+            let output = host.run(
+                arguments
+                    .into_iter()
+                    .chain(["action_validate", "dbname", SHOP]),
+            );
+            let is_clean = output.contains("Validation finished")
+                && !output.contains("rror")
+                && output.contains("is ok");
+            assert!(is_clean, "{output}");
         },
-        heavy: None,
-        since: None,
+        bulk_write_sql: None,
+        start_time_sql: None,
         excluded: &[],
         benchmark: None,
     }
@@ -243,35 +249,35 @@ pub fn firebird() -> Product {
 const FIREBIRD: &str = "/var/lib/firebird/3.0";
 const SHOP: &str = "/var/lib/firebird/3.0/data/shop.fdb";
 
-/// Nobody has made yet what belongs into /run.
-fn fresh_run(host: &Host) {
+/// Mounts an empty `/run`, as after a boot.
+fn mount_empty_run(host: &Host) {
     host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/run"]);
 }
 
-/// Its configuration is each host's own, and lets clients of other hosts in.
+/// Gives each host its own Firebird configuration, which accepts remote clients.
 fn firebird_boot(host: &Host) {
-    fresh_run(host);
-    let own = host.dir.join("etc");
-    if !own.exists() {
+    mount_empty_run(host);
+    let config_dir = host.dir.join("etc");
+    if !config_dir.exists() {
         host.run([
             Path::new("cp"),
             Path::new("-a"),
             Path::new("/etc/firebird"),
-            &own,
+            &config_dir,
         ]);
-        let words = format!(
+        let script = format!(
             "sed -i 's/^RemoteBindAddress/#&/' {0}/3.0/firebird.conf; printf 'ISC_USER=sysdba\\nISC_PASSWORD=secret\\n' > {0}/3.0/SYSDBA.password",
-            own.display()
+            config_dir.display()
         );
-        host.run(["sh", "-c", &words]);
+        host.run(["sh", "-c", &script]);
     }
     host.run([
         Path::new("mount"),
         Path::new("--bind"),
-        &own,
+        &config_dir,
         Path::new("/etc/firebird"),
     ]);
-    // Locks, which are nothing to replicate.
+    // Firebird's lock files are local and must not be replicated.
     host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp"]);
     host.run([
         "install",
@@ -286,5 +292,5 @@ fn firebird_boot(host: &Host) {
     ]);
 }
 
-/// A shell of that product on that host, which speaks to that address.
+/// Returns a product's SQL shell on the given host, connected to the given address.
 pub type Shell = fn(&Host, Ipv4Addr) -> Command;

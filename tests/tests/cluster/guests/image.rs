@@ -1,14 +1,15 @@
-//! What a guest is made of: a kernel, an archive it boots from, and how it is described to QEMU or libvirt.
+//! Builds a guest: its kernel, its initrd, and its definition for QEMU or libvirt.
 
-use super::ear::PORT;
+use super::serial_monitor::PORT;
 use std::ffi::OsStr;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tests::machines::initrd::{self, Content};
 
-/// What the guest does when its devices are there. The power button is whatever input device says anything.
-const THEN: &str = r#"$b stty -F /dev/ttyS1 raw
+/// The script that the guest runs once its devices are ready. Any input event counts as the power
+/// button.
+const GUEST_SCRIPT: &str = r#"$b stty -F /dev/ttyS1 raw
 say() { $b echo "$*" > /dev/ttyS1; }
 $b mount -t ext4 /dev/vda /disk || say broken: cannot mount the disk
 for port in /sys/class/virtio-ports/*; do
@@ -28,14 +29,15 @@ $b umount /disk || say broken: cannot unmount the disk
 $b poweroff -f
 "#;
 
-/// A clock with a fixed frequency and no check of the timer: on a busy host a guest calibrates wrongly, or panics.
-const LINE: &str = "console=ttyS0 quiet panic=-1 tsc=unstable clocksource=acpi_pm no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests";
+/// The kernel command line. It selects a fixed-frequency clock and skips the timer check, because a
+/// guest on a busy host would miscalibrate or panic.
+const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 tsc=unstable clocksource=acpi_pm no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests";
 
-pub fn run<S: AsRef<OsStr>>(program: &str, words: impl IntoIterator<Item = S>) -> String {
+pub fn run<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) -> String {
     let output = Command::new(program)
-        .args(words)
+        .args(args)
         .output()
-        .unwrap_or_else(|why| panic!("run {program}: {why}"));
+        .unwrap_or_else(|err| panic!("run {program}: {err}"));
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         output.status.success(),
@@ -45,28 +47,29 @@ pub fn run<S: AsRef<OsStr>>(program: &str, words: impl IntoIterator<Item = S>) -
     text
 }
 
-/// Kernel and archive, which are no part of the disk: both hosts have them, as they have QEMU.
+/// Returns the kernel and the initrd. They are not on the replicated disk; like QEMU, they exist on
+/// both hosts.
 pub fn firmware(dir: &Path) -> [PathBuf; 2] {
     let programs = [("qemu-ga", tests::lab::tool("qemu-ga"))];
     let content = Content {
-        then: THEN,
+        init_script: GUEST_SCRIPT,
         modules: &["modules", "button"],
         programs: &programs,
         key: None,
     };
-    [initrd::kernel(), initrd::pack(dir, &content)]
+    [initrd::kernel(), initrd::build(dir, &content)]
 }
 
-/// What the description of a guest names.
+/// The parameters of a guest definition.
 pub struct Guest<'a> {
     pub image: &'a Path,
     pub hub: Ipv4Addr,
     pub firmware: &'a [PathBuf; 2],
-    /// What its kernel says.
+    /// The file that receives the kernel's console output.
     pub console: &'a Path,
 }
 
-/// QEMU's words, one a line.
+/// Returns the QEMU arguments, one per line.
 pub fn arguments(guest: &Guest<'_>, cache: &str) -> String {
     let [kernel, initrd] = guest
         .firmware
@@ -78,12 +81,12 @@ pub fn arguments(guest: &Guest<'_>, cache: &str) -> String {
     );
     let console = format!("file,id=console,append=on,path={}", guest.console.display());
     let hub = format!("socket,id=hub,host={},port={PORT},reconnect=1", guest.hub);
-    let mut words =
+    let mut args =
         "-machine q35,accel=tcg,hpet=off,smbus=off,sata=off,usb=off -cpu max,-cx16 -m 256 -display none -nodefaults".replace(' ', "\n");
     let more = [
         ["-kernel", &kernel],
         ["-initrd", &initrd],
-        ["-append", LINE],
+        ["-append", KERNEL_CMDLINE],
         ["-drive", &drive],
         ["-device", "virtio-blk-pci,drive=disk"],
         ["-chardev", &console],
@@ -92,11 +95,12 @@ pub fn arguments(guest: &Guest<'_>, cache: &str) -> String {
         ["-serial", "chardev:hub"],
     ];
     more.iter()
-        .for_each(|[name, value]| words += &format!("\n{name}\n{value}"));
-    format!("# one argument a line\n{words}\n")
+        .for_each(|[name, value]| args += &format!("\n{name}\n{value}"));
+    format!("# one argument a line\n{args}\n")
 }
 
-/// libvirt's description; without a number of its own libvirt would give the guest another one each time, and refuse it.
+/// Returns the libvirt domain XML. It needs a fixed UUID, or libvirt would assign a new one each
+/// time and then reject the definition.
 pub fn domain(guest: &Guest<'_>) -> String {
     let [kernel, initrd] = guest
         .firmware
@@ -109,7 +113,7 @@ pub fn domain(guest: &Guest<'_>) -> String {
   <uuid>4f3c1d5e-7a60-4f0b-9d0e-5a3c6b1f2e01</uuid>
   <memory unit='MiB'>256</memory>
   <vcpu>1</vcpu>
-  <os><type arch='x86_64' machine='q35'>hvm</type><kernel>{kernel}</kernel><initrd>{initrd}</initrd><cmdline>{LINE}</cmdline></os>
+  <os><type arch='x86_64' machine='q35'>hvm</type><kernel>{kernel}</kernel><initrd>{initrd}</initrd><cmdline>{KERNEL_CMDLINE}</cmdline></os>
   <features><acpi/></features>
   <cpu mode='custom' match='exact'><model>qemu64</model></cpu>
   <clock><timer name='hpet' present='no'/></clock>

@@ -1,16 +1,19 @@
-//! A virtual machine on a replicated disk image, made from the ready module, beneath real daemons: a small Linux writes lines
-//! to a file system of its own, flushes each, and only then says so over its serial line. Its host is gone at once; on the
-//! other one the guest boots as after a power cut and has every line it had said. The first host returns as secondary; then a
-//! swap back, by the power button. At the end the images are equal, and the lines are read from them without any guest.
+//! Runs a virtual machine on a replicated disk image, using the kvm template and real daemons.
 //!
-//! Once as a plain process of QEMU, with the host's page cache, and once as a guest of libvirt's, past it. The guest's agent
-//! is the real one.
+//! A small Linux guest appends lines to its own file system, flushes each, and then acknowledges it
+//! over its serial port. Its host is powered off. The guest must boot on the other host, as after a
+//! power cut, with every acknowledged line. The first host returns as secondary, and a switchover
+//! moves the guest back by pressing its power button. Finally, the images must be equal, and the
+//! lines are read from them without a guest.
+//!
+//! The test runs once with plain QEMU, using the host's page cache, and once with libvirt,
+//! bypassing it. Both use the real guest agent.
 
-mod ear;
 mod image;
+mod serial_monitor;
 
-use ear::Ear;
 use image::{Guest, arguments, domain, firmware, run};
+use serial_monitor::SerialMonitor;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -20,24 +23,26 @@ use tests::lab::scenario;
 use tests::machines::GUESTS;
 use tests::tree::Ignore;
 
-/// Three boots of a guest, and each module's own limits.
+/// Allows for three guest boots and the module's own timeouts.
 const LIMIT: Duration = Duration::from_secs(600);
-/// What a guest gets done before the next thing happens.
-const SOME: u64 = 10;
+/// The number of lines that the guest writes between events.
+const LINES_PER_STEP: u64 = 10;
 
 #[derive(Clone, Copy)]
-enum By {
+enum Launcher {
     Qemu,
     Libvirt,
 }
 
-/// Nobody has made yet what belongs into /run.
+/// Mounts an empty /run, as after a boot.
 fn fresh_run(host: &Host) {
     host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
 }
 
-/// libvirt's daemon, as it is on a host without systemd; its places are the host's own. Its package for hosts makes the user
-/// that it asks for, and that package wants an init system.
+/// Starts libvirtd as on a host without systemd, with directories private to that host.
+///
+/// The script also creates the libvirt user, because the package that normally does so requires an
+/// init system.
 const LIBVIRT: &str = r#"set -e
 own=$1
 umount -l /sys/fs/cgroup
@@ -66,23 +71,23 @@ printf 'unix_sock_group = "root"\nauth_unix_ro = "none"\nauth_unix_rw = "none"\n
 exec libvirtd -d
 "#;
 
-fn boot(host: &Host, by: By) {
+fn boot(host: &Host, launcher: Launcher) {
     fresh_run(host);
-    if matches!(by, By::Libvirt) {
-        let own = host.dir.join("libvirt");
-        fs::create_dir_all(&own).expect("create the places of libvirt");
+    if matches!(launcher, Launcher::Libvirt) {
+        let libvirt_dir = host.dir.join("libvirt");
+        fs::create_dir_all(&libvirt_dir).expect("create the libvirt directories");
         host.run([
             "sh".as_ref(),
             "-c".as_ref(),
             LIBVIRT.as_ref(),
             "-".as_ref(),
-            own.as_os_str(),
+            libvirt_dir.as_os_str(),
         ]);
     }
 }
 
-/// The lines in an image, read without a guest; its file system is whole.
-fn lines_in(image: &Path) -> u64 {
+/// Checks the file system in `image` and returns the number of lines, read without a guest.
+fn count_lines(image: &Path) -> u64 {
     run("/sbin/e2fsck", ["-fn".as_ref(), image.as_os_str()]);
     let text = run(
         "/sbin/debugfs",
@@ -90,7 +95,7 @@ fn lines_in(image: &Path) -> u64 {
     );
     let lines: Vec<u64> = text
         .lines()
-        .map(|line| line.parse().expect("a number a line"))
+        .map(|line| line.parse().expect("one number per line"))
         .collect();
     assert!(
         lines.iter().copied().eq(1..=lines.len() as u64),
@@ -99,7 +104,7 @@ fn lines_in(image: &Path) -> u64 {
     lines.len() as u64
 }
 
-/// An empty disk with a file system in it.
+/// Creates an empty ext4 disk image.
 fn make_disk(at: &Path) {
     fs::File::create(at)
         .and_then(|file| file.set_len(32 << 20))
@@ -110,69 +115,74 @@ fn make_disk(at: &Path) {
     );
 }
 
-/// The guest runs on `a`.
-fn begin(site: &mut Site, dir: &Path, by: By) -> Ear {
+/// Creates the module and waits until the guest is running on `a`.
+fn start_guest(site: &mut Site, dir: &Path, launcher: Launcher) -> SerialMonitor {
     let (data, firmware) = (dir.join("data"), firmware(dir));
-    let (image, hub, seen) = (data.join("disk.raw"), site.address(9), site.nodes[0].seen());
-    make_disk(&seen.join("disk.raw"));
-    // Beside the hosts' logs, which are printed when something fails.
+    let (image, hub, mounted) = (
+        data.join("disk.raw"),
+        site.address(9),
+        site.nodes[0].mounted_dir(),
+    );
+    make_disk(&mounted.join("disk.raw"));
+    // Stored next to the hosts' logs, which are printed on failure.
     let guest = Guest {
         image: &image,
         hub,
         firmware: &firmware,
         console: &dir.join("guest-console.log"),
     };
-    let (key, name, text) = match by {
-        By::Qemu => (
+    let (key, name, text) = match launcher {
+        Launcher::Qemu => (
             "arguments_file",
             "qemu.arguments",
             arguments(&guest, "writeback"),
         ),
-        By::Libvirt => ("domain_file", "domain.xml", domain(&guest)),
+        Launcher::Libvirt => ("domain_file", "domain.xml", domain(&guest)),
     };
-    fs::write(seen.join(name), text).expect("write what the guest is");
-    let ear = Ear::open(site.hub.first_process(), hub);
-    let described = format!("{key}={}", data.join(name).display());
+    fs::write(mounted.join(name), text).expect("write the guest definition");
+    let monitor = SerialMonitor::open(site.hub.init_pid(), hub);
+    let definition_setting = format!("{key}={}", data.join(name).display());
     let settings = [
         format!("directory={}", data.display()),
         "guest=tiny".into(),
-        described,
+        definition_setting,
         "agent=yes".into(),
         "strict=yes".into(),
     ];
-    site.make("kvm", &settings);
-    ear.wait_found(1, "a");
-    ear
+    site.create_from_template("kvm", &settings);
+    monitor.wait_for_boot(1, "a");
+    monitor
 }
 
-fn a_guest_moves_with_its_disk(name: &'static str, by: By) {
+fn run_guest_failover(name: &'static str, launcher: Launcher) {
     if !GUESTS.should_run() {
         return;
     }
     scenario(name, LIMIT, move |lab| {
-        let on_boot = move |host: &Host| boot(host, by);
+        let on_boot = move |host: &Host| boot(host, launcher);
         let setup = Setup {
             witness: true,
             ..Setup::default()
         };
         let mut site =
             Site::for_template(lab, setup, vec![lab.dir.join("data")], Box::new(on_boot));
-        let ear = begin(&mut site, &lab.dir, by);
-        ear.wait_by("a", SOME);
+        let monitor = start_guest(&mut site, &lab.dir, launcher);
+        monitor.wait_for_acks("a", LINES_PER_STEP);
         site.power_off(0);
-        ear.wait_found(2, "b");
-        ear.wait_by("b", SOME);
+        monitor.wait_for_boot(2, "b");
+        monitor.wait_for_acks("b", LINES_PER_STEP);
         site.power_on(0);
         site.wait_roles(1);
-        ear.wait_by("b", SOME);
-        site.nodes[1].order_here("swap");
-        ear.wait_found(3, "a");
+        monitor.wait_for_acks("b", LINES_PER_STEP);
+        site.nodes[1].local_module_request("swap");
+        monitor.wait_for_boot(3, "a");
         site.wait_roles(0);
-        let acknowledged = ear.wait_by("a", SOME);
-        site.nodes[0].operate(["verify", MODULE]);
+        let acknowledged = monitor.wait_for_acks("a", LINES_PER_STEP);
+        site.nodes[0].run_cli(["verify", MODULE]);
         site.stop_everywhere();
-        // Ranges that a guest zeroes are allocated and unwritten: whether they look like holes depends on what is in memory.
-        site.must_be_equal_but(
+        // Ranges that a guest zeroes are allocated but unwritten, so whether they appear as holes
+        // depends on the page cache.
+        site.assert_trees_equal_except(
             &[],
             &Ignore {
                 holes: true,
@@ -180,18 +190,18 @@ fn a_guest_moves_with_its_disk(name: &'static str, by: By) {
             },
         );
         assert!(
-            lines_in(&site.nodes[1].bare().join("disk.raw")) >= acknowledged,
+            count_lines(&site.nodes[1].backing_dir().join("disk.raw")) >= acknowledged,
             "acknowledged lines are missing"
         );
     });
 }
 
 #[test]
-fn a_guest_of_qemu_moves_with_its_disk() {
-    a_guest_moves_with_its_disk("c-kvm", By::Qemu);
+fn qemu_guest_moves_with_its_disk() {
+    run_guest_failover("c-kvm", Launcher::Qemu);
 }
 
 #[test]
-fn a_guest_of_libvirt_moves_with_its_disk() {
-    a_guest_moves_with_its_disk("c-libvirt", By::Libvirt);
+fn libvirt_guest_moves_with_its_disk() {
+    run_guest_failover("c-libvirt", Launcher::Libvirt);
 }

@@ -1,5 +1,6 @@
-//! A whole farm in one thread: beats that travel, links that break, servers that die, rules that take a while to
-//! load. The judge looks at what the filters accept, not at what the state machines believe.
+//! Simulates a whole farm in one thread, with delayed heartbeats, broken links, server crashes and
+//! slow rule loading. The checker inspects the buckets that the loaded rules accept, not the state
+//! machines' own view.
 
 use super::super::limits::BUCKETS;
 use super::super::settings::{Affinity, Protocol, Rule, VirtualAddress};
@@ -25,35 +26,35 @@ fn settings(servers: usize) -> Settings {
         port: 80,
         affinity: Affinity::ClientIp,
     });
-    farm.checked().unwrap()
+    farm.validate().unwrap()
 }
 
-struct Farm {
+struct SimFarm {
     settings: Settings,
     now: Duration,
     nodes: Vec<Option<Membership>>,
-    /// Plans on their way into the kernel, and when they are there.
+    /// For each server, the plan that is being loaded and the time at which it takes effect.
     loading: Vec<Option<(Plan, Duration)>>,
-    beats: Vec<(Duration, Member, Member, Vec<u8>)>,
-    cut: BTreeSet<(Member, Member)>,
+    in_flight: Vec<(Duration, Member, Member, Vec<u8>)>,
+    cut_links: BTreeSet<(Member, Member)>,
     runs: u64,
-    chance: u64,
-    /// Are two servers that accept the same bucket a fault?
-    judging: bool,
+    rng_state: u64,
+    /// If true, fail when two servers accept the same bucket.
+    check_overlap: bool,
 }
 
-impl Farm {
-    fn new(servers: usize) -> Farm {
-        let mut farm = Farm {
+impl SimFarm {
+    fn new(servers: usize) -> SimFarm {
+        let mut farm = SimFarm {
             settings: settings(servers),
             now: Duration::from_secs(1_000),
             nodes: Vec::new(),
             loading: vec![None; servers],
-            beats: Vec::new(),
-            cut: BTreeSet::new(),
+            in_flight: Vec::new(),
+            cut_links: BTreeSet::new(),
             runs: 0,
-            chance: 1,
-            judging: true,
+            rng_state: 1,
+            check_overlap: true,
         };
         for member in 0..servers {
             farm.nodes.push(None);
@@ -75,71 +76,77 @@ impl Farm {
         self.loading[usize::from(member)] = None;
     }
 
-    fn cut(&mut self, from: Member, to: Member) {
-        self.cut.insert((from, to));
+    fn cut_link(&mut self, from: Member, to: Member) {
+        self.cut_links.insert((from, to));
     }
 
-    fn split(&mut self, half: &[Member]) {
-        let everybody = self.settings.everybody();
-        for a in everybody.iter() {
-            for b in everybody
+    fn partition(&mut self, half: &[Member]) {
+        let all_servers = self.settings.all_members();
+        for a in all_servers.iter() {
+            for b in all_servers
                 .iter()
                 .filter(|b| half.contains(&a) != half.contains(b))
             {
-                self.cut(a, b);
+                self.cut_link(a, b);
             }
         }
     }
 
     fn random(&mut self, below: u64) -> u64 {
-        self.chance = super::super::share::scramble(self.chance);
-        self.chance % below
+        self.rng_state = super::super::share::scramble(self.rng_state);
+        self.rng_state % below
     }
 
     fn step(&mut self) {
         self.now += STEP;
-        let (due, later) = std::mem::take(&mut self.beats)
+        let (due, later) = std::mem::take(&mut self.in_flight)
             .into_iter()
-            .partition(|(at, ..)| *at <= self.now);
-        self.beats = later;
+            .partition(|(position, ..)| *position <= self.now);
+        self.in_flight = later;
         for (_, from, to, bytes) in due {
             if let Some(node) = self.nodes[usize::from(to)]
                 .as_mut()
-                .filter(|_| !self.cut.contains(&(from, to)))
+                .filter(|_| !self.cut_links.contains(&(from, to)))
             {
-                node.hear(Beat::decode(&bytes).unwrap(), self.now).unwrap();
+                node.on_heartbeat(FarmHeartbeat::decode(&bytes).unwrap(), self.now)
+                    .unwrap();
             }
         }
-        for at in 0..self.nodes.len() {
-            self.turn(at);
+        for position in 0..self.nodes.len() {
+            self.step_node(position);
         }
-        if self.judging {
-            self.judge();
+        if self.check_overlap {
+            self.assert_no_overlap();
         }
     }
 
-    fn turn(&mut self, at: usize) {
+    fn step_node(&mut self, index: usize) {
         let (delay, lag) = (self.random(4), self.random(9));
-        let (now, everybody) = (self.now, self.settings.everybody());
-        let Some(node) = self.nodes[at].as_mut() else {
+        let (now, all_servers) = (self.now, self.settings.all_members());
+        let Some(node) = self.nodes[index].as_mut() else {
             return;
         };
-        if let Some((plan, _)) = self.loading[at].take_if(|(_, ready)| *ready <= now) {
-            node.loaded(plan, now);
+        if let Some((plan, _)) = self.loading[index].take_if(|(_, ready)| *ready <= now) {
+            node.set_loaded(plan, now);
         }
         for action in node.tick(now) {
             match action {
-                // nft is blocking: what comes meanwhile waits.
-                Action::Load(plan) if self.loading[at].is_none() => {
-                    self.loading[at] = Some((plan, now + STEP * lag as u32))
+                // `nft` blocks, so further plans must wait.
+                Action::Load(plan) if self.loading[index].is_none() => {
+                    self.loading[index] = Some((plan, now + STEP * lag as u32))
                 }
                 Action::Load(_) => {}
-                Action::Send(beat) => {
-                    let bytes = beat.encode();
-                    let to = everybody.without(at as Member).iter();
-                    self.beats.extend(
-                        to.map(|to| (now + STEP * delay as u32, at as Member, to, bytes.clone())),
-                    );
+                Action::Send(heartbeat) => {
+                    let bytes = heartbeat.encode();
+                    let to = all_servers.without(index as Member).iter();
+                    self.in_flight.extend(to.map(|to| {
+                        (
+                            now + STEP * delay as u32,
+                            index as Member,
+                            to,
+                            bytes.clone(),
+                        )
+                    }));
                 }
             }
         }
@@ -151,111 +158,119 @@ impl Farm {
         }
     }
 
-    fn live(&self) -> impl Iterator<Item = &Membership> {
+    fn live_nodes(&self) -> impl Iterator<Item = &Membership> {
         self.nodes.iter().flatten()
     }
 
-    /// How many accept each bucket, and whether anybody does so twice.
+    /// Returns the total number of accepted buckets, and whether any bucket is accepted twice.
     fn accepted(&self, nodes: &[&Membership]) -> (u32, bool) {
         let mut ranges: Vec<(u32, u32)> = nodes
             .iter()
-            .filter_map(|node| node.in_force())
+            .filter_map(|node| node.loaded_plan())
             .flat_map(|plan| plan.accepting.clone())
             .collect();
         ranges.sort_unstable();
-        let twice = ranges.windows(2).any(|pair| pair[0].1 >= pair[1].0);
-        (ranges.iter().map(|(from, to)| to - from + 1).sum(), twice)
+        let overlaps = ranges.windows(2).any(|pair| pair[0].1 >= pair[1].0);
+        (
+            ranges.iter().map(|(from, to)| to - from + 1).sum(),
+            overlaps,
+        )
     }
 
-    fn judge(&self) {
-        let (_, twice) = self.accepted(&self.live().collect::<Vec<_>>());
+    fn assert_no_overlap(&self) {
+        let (_, overlaps) = self.accepted(&self.live_nodes().collect::<Vec<_>>());
         let maps: Vec<_> = self
-            .live()
+            .live_nodes()
             .map(|node| {
                 (
                     node.me,
                     node.map.as_ref().map(|map| (map.stamp, map.serving)),
-                    node.in_force()
+                    node.loaded_plan()
                         .map(|plan| (plan.stamp, plan.accepting.len())),
                 )
             })
             .collect();
-        assert!(!twice, "two servers accept the same bucket: {maps:?}");
+        assert!(!overlaps, "two servers accept the same bucket: {maps:?}");
     }
 
-    /// These are one farm: one map, one that answers ARP, every bucket accepted once.
-    fn one_farm(&self, members: &[Member]) {
+    /// Asserts that the members form one farm: they share one map, exactly one responds to ARP, and
+    /// every bucket is accepted exactly once.
+    fn assert_converged(&self, members: &[Member]) {
         let nodes: Vec<&Membership> = members
             .iter()
             .map(|member| self.nodes[usize::from(*member)].as_ref().unwrap())
             .collect();
-        let first = nodes[0].map().expect("there is a map");
-        assert_eq!(first.live(), members.iter().copied().collect());
+        let first = nodes[0].map().expect("a map must exist");
+        assert_eq!(first.live_members(), members.iter().copied().collect());
         for node in &nodes {
             assert_eq!(node.map(), Some(first), "server {}", node.me);
-            assert_eq!(node.in_force().unwrap().stamp, first.stamp);
+            assert_eq!(node.loaded_plan().unwrap().stamp, first.stamp);
         }
         assert_eq!(
             nodes
                 .iter()
-                .filter(|node| node.in_force().unwrap().arp)
+                .filter(|node| node.loaded_plan().unwrap().answers_arp)
                 .count(),
             1
         );
         assert_eq!(self.accepted(&nodes), (BUCKETS, false));
     }
 
-    fn arp(&self) -> Vec<Member> {
-        self.live()
-            .filter(|node| node.in_force().is_some_and(|plan| plan.arp))
+    fn arp_responders(&self) -> Vec<Member> {
+        self.live_nodes()
+            .filter(|node| node.loaded_plan().is_some_and(|plan| plan.answers_arp))
             .map(|node| node.me)
             .collect()
     }
 }
 
-/// Long enough for anything to be noticed and agreed on.
-const QUIET: Duration = Duration::from_secs(3);
+/// Long enough for any change to be detected and agreed on.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 #[test]
-fn a_farm_starts_and_takes_everything() {
+fn new_farm_accepts_all_buckets() {
     for servers in [2, 3, 5, 32] {
-        let mut farm = Farm::new(servers);
-        farm.run(QUIET);
-        farm.one_farm(&(0..servers as Member).collect::<Vec<_>>());
-        assert_eq!(farm.arp(), [0]);
+        let mut farm = SimFarm::new(servers);
+        farm.run(SETTLE_TIME);
+        farm.assert_converged(&(0..servers as Member).collect::<Vec<_>>());
+        assert_eq!(farm.arp_responders(), [0]);
     }
 }
 
 #[test]
-fn one_server_alone_takes_everything_and_the_others_join() {
-    let mut farm = Farm::new(3);
+fn single_server_accepts_all_until_others_join() {
+    let mut farm = SimFarm::new(3);
     farm.kill(0);
     farm.kill(1);
-    farm.run(QUIET);
-    farm.one_farm(&[2]);
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[2]);
     farm.start(0);
-    farm.run(QUIET);
-    farm.one_farm(&[0, 2]);
-    assert_eq!(farm.arp(), [2], "who answers ARP stays");
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[0, 2]);
+    assert_eq!(
+        farm.arp_responders(),
+        [2],
+        "the ARP responder must not change"
+    );
     farm.start(1);
-    farm.run(QUIET);
-    farm.one_farm(&[0, 1, 2]);
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[0, 1, 2]);
 }
 
 #[test]
-fn a_death_is_made_good_within_the_time() {
-    let mut farm = Farm::new(4);
-    farm.run(QUIET);
+fn crashed_server_is_replaced_within_deadline() {
+    let mut farm = SimFarm::new(4);
+    farm.run(SETTLE_TIME);
     let before: Vec<_> = farm
-        .live()
-        .map(|node| node.in_force().unwrap().accepting.clone())
+        .live_nodes()
+        .map(|node| node.loaded_plan().unwrap().accepting.clone())
         .collect();
     for dead in [2, 0] {
         farm.kill(dead);
         let died = farm.now;
-        let count = farm.live().count();
-        while farm.accepted(&farm.live().collect::<Vec<_>>()) != (BUCKETS, false)
-            || farm.arp().len() != 1
+        let count = farm.live_nodes().count();
+        while farm.accepted(&farm.live_nodes().collect::<Vec<_>>()) != (BUCKETS, false)
+            || farm.arp_responders().len() != 1
         {
             farm.step();
             assert!(
@@ -264,9 +279,9 @@ fn a_death_is_made_good_within_the_time() {
             );
         }
     }
-    farm.run(QUIET);
-    farm.one_farm(&[1, 3]);
-    let kept = |member: usize, bucket: u32| {
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[1, 3]);
+    let owned_before = |member: usize, bucket: u32| {
         before[member]
             .iter()
             .any(|(from, to)| (*from..=*to).contains(&bucket))
@@ -276,11 +291,11 @@ fn a_death_is_made_good_within_the_time() {
             let owner = farm.nodes[1]
                 .as_ref()
                 .unwrap()
-                .in_force()
+                .loaded_plan()
                 .unwrap()
                 .owner(bucket);
             assert!(
-                !kept(member, bucket) || owner == Some(member as Member),
+                !owned_before(member, bucket) || owner == Some(member as Member),
                 "a survivor's share has moved"
             );
         }
@@ -288,104 +303,113 @@ fn a_death_is_made_good_within_the_time() {
 }
 
 #[test]
-fn a_stopping_server_is_replaced_at_once() {
-    let mut farm = Farm::new(3);
-    farm.run(QUIET);
+fn leaving_server_is_replaced_immediately() {
+    let mut farm = SimFarm::new(3);
+    farm.run(SETTLE_TIME);
     let bytes = farm.nodes[0].as_mut().unwrap().leave(farm.now).encode();
     for to in [1, 2] {
-        farm.beats.push((farm.now, 0, to, bytes.clone()));
+        farm.in_flight.push((farm.now, 0, to, bytes.clone()));
     }
     farm.run(STEP * 2);
     farm.kill(0);
     farm.run(LOSS / 2);
-    farm.one_farm(&[1, 2]);
+    farm.assert_converged(&[1, 2]);
 }
 
 #[test]
-fn a_drained_server_gets_nothing_new_and_stays_in_doubt() {
-    let mut farm = Farm::new(3);
-    farm.run(QUIET);
+fn drained_server_keeps_only_existing_connections() {
+    let mut farm = SimFarm::new(3);
+    farm.run(SETTLE_TIME);
     let now = farm.now;
     farm.nodes[2].as_mut().unwrap().drain(1, true, now);
-    farm.run(QUIET);
-    farm.one_farm(&[0, 1, 2]);
-    let plan = farm.nodes[1].as_ref().unwrap().in_force().unwrap().clone();
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[0, 1, 2]);
+    let plan = farm.nodes[1]
+        .as_ref()
+        .unwrap()
+        .loaded_plan()
+        .unwrap()
+        .clone();
     assert!(plan.accepting.is_empty());
     assert!(
-        plan.runs.iter().any(|run| run.former.has(1)),
-        "its connections are still sent to it"
+        plan.ranges.iter().any(|run| run.previous.contains(1)),
+        "existing connections must still be forwarded to the drained server"
     );
-    // The word outlives the one who gave it, and the one it is about.
+    // The drain survives the loss of both the server that issued it and the drained server.
     farm.kill(2);
     farm.kill(1);
-    farm.run(QUIET);
+    farm.run(SETTLE_TIME);
     farm.start(1);
-    farm.run(QUIET);
+    farm.run(SETTLE_TIME);
     assert!(
         farm.nodes[1]
             .as_ref()
             .unwrap()
-            .in_force()
+            .loaded_plan()
             .unwrap()
             .accepting
             .is_empty()
     );
     let now = farm.now;
     farm.nodes[0].as_mut().unwrap().drain(1, false, now);
-    farm.run(QUIET);
+    farm.run(SETTLE_TIME);
     assert!(
         !farm.nodes[1]
             .as_ref()
             .unwrap()
-            .in_force()
+            .loaded_plan()
             .unwrap()
             .accepting
             .is_empty()
     );
-    farm.one_farm(&[0, 1]);
+    farm.assert_converged(&[0, 1]);
 }
 
 #[test]
-fn a_split_farm_serves_on_both_sides_and_heals() {
-    let mut farm = Farm::new(5);
-    farm.run(QUIET);
-    farm.judging = false;
-    farm.split(&[0, 1]);
-    farm.run(QUIET);
-    farm.one_farm(&[0, 1]);
-    farm.one_farm(&[2, 3, 4]);
-    assert_eq!(farm.arp(), [0, 2]);
-    farm.cut.clear();
-    farm.run(QUIET);
-    farm.one_farm(&[0, 1, 2, 3, 4]);
-    assert_eq!(farm.arp().len(), 1);
-    // What either half gave to a server is looked for there.
-    let plan = farm.nodes[0].as_ref().unwrap().in_force().unwrap();
-    let all: Members = plan.runs.iter().flat_map(|run| run.former.iter()).collect();
+fn partitioned_farm_serves_both_sides_and_merges() {
+    let mut farm = SimFarm::new(5);
+    farm.run(SETTLE_TIME);
+    farm.check_overlap = false;
+    farm.partition(&[0, 1]);
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[0, 1]);
+    farm.assert_converged(&[2, 3, 4]);
+    assert_eq!(farm.arp_responders(), [0, 2]);
+    farm.cut_links.clear();
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[0, 1, 2, 3, 4]);
+    assert_eq!(farm.arp_responders().len(), 1);
+    // Connections that either half assigned to a server can still be routed to it.
+    let plan = farm.nodes[0].as_ref().unwrap().loaded_plan().unwrap();
+    let all: Members = plan
+        .ranges
+        .iter()
+        .flat_map(|run| run.previous.iter())
+        .collect();
     assert_eq!(all.count(), 5);
 }
 
-/// Two servers that hear a third one and not each other: nothing flaps.
+/// Two servers can reach a third but not each other. The map must not flap.
 #[test]
-fn a_hole_in_the_middle_comes_to_rest() {
-    let mut farm = Farm::new(3);
-    farm.run(QUIET);
-    farm.judging = false;
-    farm.cut(0, 1);
-    farm.run(QUIET);
+fn partial_partition_does_not_flap() {
+    let mut farm = SimFarm::new(3);
+    farm.run(SETTLE_TIME);
+    farm.check_overlap = false;
+    farm.cut_link(0, 1);
+    farm.run(SETTLE_TIME);
     let epoch = farm.nodes[2].as_ref().unwrap().map().unwrap().stamp;
-    farm.run(QUIET);
+    farm.run(SETTLE_TIME);
     assert_eq!(
         farm.nodes[2].as_ref().unwrap().map().unwrap().stamp,
         epoch,
         "the map keeps changing"
     );
-    assert_eq!(farm.arp().len(), 1);
+    assert_eq!(farm.arp_responders().len(), 1);
     assert!(
         farm.nodes[1]
             .as_ref()
             .unwrap()
-            .in_force()
+            .loaded_plan()
             .unwrap()
             .accepting
             .is_empty()
@@ -394,77 +418,77 @@ fn a_hole_in_the_middle_comes_to_rest() {
         farm.nodes[0].as_ref().unwrap().view(1, farm.now).0,
         View::OneWay
     );
-    farm.cut.clear();
-    farm.run(QUIET);
-    farm.one_farm(&[0, 1, 2]);
+    farm.cut_links.clear();
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[0, 1, 2]);
 }
 
 #[test]
-fn a_servers_own_pause_is_not_the_others_silence() {
-    let mut farm = Farm::new(3);
-    farm.run(QUIET);
-    let mut sleeper = farm.nodes[0].take().unwrap();
-    farm.judging = false;
-    farm.run(QUIET);
-    farm.one_farm(&[1, 2]);
-    sleeper.tick(farm.now);
+fn local_pause_does_not_drop_peers() {
+    let mut farm = SimFarm::new(3);
+    farm.run(SETTLE_TIME);
+    let mut paused = farm.nodes[0].take().unwrap();
+    farm.check_overlap = false;
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[1, 2]);
+    paused.tick(farm.now);
     assert_eq!(
-        sleeper.map().unwrap().live().count(),
+        paused.map().unwrap().live_members().count(),
         3,
-        "it does not think that it is alone"
+        "the paused server must not drop its peers"
     );
-    farm.nodes[0] = Some(sleeper);
-    farm.run(QUIET);
-    farm.one_farm(&[0, 1, 2]);
+    farm.nodes[0] = Some(paused);
+    farm.run(SETTLE_TIME);
+    farm.assert_converged(&[0, 1, 2]);
 }
 
 #[test]
-fn another_configuration_is_refused_and_said() {
-    let mut farm = Farm::new(2);
+fn configuration_mismatch_is_rejected_and_reported() {
+    let mut farm = SimFarm::new(2);
     let mut other = settings(2);
     other.rules[0].port = 81;
     farm.nodes[1] = None;
-    farm.run(QUIET);
-    let mut stranger = Membership::new(other, 1, 77, vec![[2, 0, 0, 0, 0, 1]], farm.now);
-    let Some(Action::Send(beat)) = stranger
+    farm.run(SETTLE_TIME);
+    let mut misconfigured = Membership::new(other, 1, 77, vec![[2, 0, 0, 0, 0, 1]], farm.now);
+    let Some(Action::Send(heartbeat)) = misconfigured
         .tick(farm.now)
         .into_iter()
         .find(|action| matches!(action, Action::Send(_)))
     else {
-        panic!("it sends a beat")
+        panic!("expected a heartbeat")
     };
     let now = farm.now;
     let node = farm.nodes[0].as_mut().unwrap();
     assert!(
-        node.hear(beat, now)
+        node.on_heartbeat(heartbeat, now)
             .unwrap_err()
             .to_string()
             .contains("configuration")
     );
     assert_eq!(node.view(1, now).0, View::Refused);
-    farm.one_farm(&[0]);
+    farm.assert_converged(&[0]);
 }
 
 #[test]
-fn late_beats_of_an_earlier_run_change_nothing() {
-    let mut farm = Farm::new(2);
-    farm.run(QUIET);
+fn delayed_heartbeat_from_earlier_run_is_ignored() {
+    let mut farm = SimFarm::new(2);
+    farm.run(SETTLE_TIME);
     let now = farm.now;
-    let late = farm.nodes[1].as_mut().unwrap().beat(now);
+    let late = farm.nodes[1].as_mut().unwrap().build_heartbeat(now);
     farm.kill(1);
     farm.start(1);
-    farm.run(QUIET);
+    farm.run(SETTLE_TIME);
     let node = farm.nodes[0].as_mut().unwrap();
     let map = node.map().cloned();
-    node.hear(
-        Beat {
+    node.on_heartbeat(
+        FarmHeartbeat {
             leaving: true,
             ..late
         },
-        now + QUIET,
+        now + SETTLE_TIME,
     )
     .unwrap();
-    assert!(node.connected(1, now + QUIET));
+    assert!(node.is_connected(1, now + SETTLE_TIME));
     assert_eq!(node.map().cloned(), map);
 }
 
@@ -492,16 +516,17 @@ fn fault(servers: Member) -> impl Strategy<Value = Fault> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(testbed::cases_for_tier(30) as u32))]
 
-    /// Whatever dies, returns, drains: no bucket is ever accepted by two, and it all comes to rest.
+    /// Under any sequence of crashes, restarts and drains, no bucket is accepted by two servers,
+    /// and the farm converges.
     #[test]
-    fn never_two_for_one_bucket(faults in prop::collection::vec(fault(4), 1..12), chance in any::<u64>()) {
-        let mut farm = Farm::new(4);
-        farm.chance = chance;
-        farm.run(QUIET);
+    fn no_bucket_is_accepted_by_two_servers(faults in prop::collection::vec(fault(4), 1..12), rng_state in any::<u64>()) {
+        let mut farm = SimFarm::new(4);
+        farm.rng_state = rng_state;
+        farm.run(SETTLE_TIME);
         for fault in faults {
             let now = farm.now;
-            let node = |farm: &mut Farm, member: Member, act: &dyn Fn(&mut Membership)| {
-                if let Some(node) = farm.nodes[usize::from(member)].as_mut() { act(node) }
+            let node = |farm: &mut SimFarm, member: Member, action: &dyn Fn(&mut Membership)| {
+                if let Some(node) = farm.nodes[usize::from(member)].as_mut() { action(node) }
             };
             match fault {
                 Fault::Kill(member) => farm.kill(member),
@@ -518,10 +543,10 @@ proptest! {
             if farm.nodes[member].is_none() { farm.start(member as Member) }
             farm.nodes[member].as_mut().unwrap().set_up(true, now);
         }
-        farm.run(QUIET);
+        farm.run(SETTLE_TIME);
         let now = farm.now;
         for member in 0..4 { farm.nodes[0].as_mut().unwrap().drain(member, false, now) }
-        farm.run(QUIET);
-        farm.one_farm(&[0, 1, 2, 3]);
+        farm.run(SETTLE_TIME);
+        farm.assert_converged(&[0, 1, 2, 3]);
     }
 }

@@ -1,7 +1,7 @@
-//! Golden texts: every change of the rules is seen in a review.
+//! Snapshot tests, which make every change to the generated rules visible in review.
 
-use super::super::beat::{Former, Map, Seat, Stamp};
-use super::super::plan::Known;
+use super::super::heartbeat::{MapEntry, MapVersion, MembershipMap, PastDistribution};
+use super::super::plan::PeerKnowledge;
 use super::super::settings::{Affinity, Rule};
 use super::*;
 use crate::farm::share::Members;
@@ -24,27 +24,32 @@ fn farm() -> Settings {
     farm
 }
 
-fn local(ip: &str, node: &str) -> Local {
-    Local {
+fn local(ip: &str, node: &str) -> LocalAddress {
+    LocalAddress {
         ip: ip.parse().unwrap(),
         interface: "eth0".into(),
         mac: [2, 0, 0, 0, 0, 0],
-        node: node.parse().unwrap(),
+        node_ip: node.parse().unwrap(),
     }
 }
 
-fn plan(farm: &Settings, seats: &[(Member, u64)], arp: Member, past: &[Former]) -> Plan {
-    let seats: Vec<Seat> = seats
+fn plan(
+    farm: &Settings,
+    seats: &[(Member, u64)],
+    arp: Member,
+    history: &[PastDistribution],
+) -> Plan {
+    let seats: Vec<MapEntry> = seats
         .iter()
-        .map(|(member, joined)| Seat {
+        .map(|(member, joined)| MapEntry {
             member: *member,
             run: 1,
             joined: *joined,
         })
         .collect();
     let live: Members = seats.iter().map(|seat| seat.member).collect();
-    let map = Map {
-        stamp: Stamp {
+    let map = MembershipMap {
+        stamp: MapVersion {
             epoch: 9,
             by: Reverse(0),
         },
@@ -60,12 +65,12 @@ fn plan(farm: &Settings, seats: &[(Member, u64)], arp: Member, past: &[Former]) 
     Plan::new(
         &farm.shares(),
         &map,
-        past,
+        history,
         0,
-        Known {
-            seated: true,
+        PeerKnowledge {
+            is_in_map: true,
             macs,
-            dropped: live,
+            released: live,
         },
     )
 }
@@ -76,7 +81,7 @@ fn closed_farm() {
         local("10.0.0.100", "10.0.0.1"),
         local("fd00::64", "fd00::1"),
     ];
-    insta::assert_snapshot!(closed(&farm(), &locals).text);
+    insta::assert_snapshot!(closed_ruleset(&farm(), &locals).text);
 }
 
 #[test]
@@ -84,7 +89,7 @@ fn three_servers_answering_arp() {
     let farm = farm();
     let plan = plan(&farm, &[(0, 1), (1, 1), (2, 1)], 0, &[]);
     insta::assert_snapshot!(
-        rules(
+        build_ruleset(
             &farm,
             &[local("10.0.0.100", "10.0.0.1")],
             &plan,
@@ -96,16 +101,16 @@ fn three_servers_answering_arp() {
 }
 
 #[test]
-fn a_server_has_returned_ipv6_not_answering() {
+fn rejoined_server_ipv6_not_answering_arp() {
     let farm = farm();
-    let past = [Former {
+    let history = [PastDistribution {
         serving: Members::first(2),
         epoch: 5,
     }];
-    let plan = plan(&farm, &[(0, 1), (1, 1), (2, 9)], 1, &past);
+    let plan = plan(&farm, &[(0, 1), (1, 1), (2, 9)], 1, &history);
     let old = BTreeSet::from(["a0r0".to_owned(), "a0r0_either7".to_owned()]);
     insta::assert_snapshot!(
-        rules(
+        build_ruleset(
             &farm,
             &[local("fd00::64", "fe80::1")],
             &plan,
@@ -117,8 +122,8 @@ fn a_server_has_returned_ipv6_not_answering() {
 }
 
 #[test]
-fn names_of_modules_are_escaped() {
-    assert_eq!(table("web-shop_1"), "understudy_farm_web_2dshop_5f1");
-    assert_eq!(table("a\"}; x"), "understudy_farm_a_22_7d_3b_20x");
-    assert_ne!(table("a-b"), table("a_2db"));
+fn module_names_are_escaped() {
+    assert_eq!(table_name("web-shop_1"), "understudy_farm_web_2dshop_5f1");
+    assert_eq!(table_name("a\"}; x"), "understudy_farm_a_22_7d_3b_20x");
+    assert_ne!(table_name("a-b"), table_name("a_2db"));
 }

@@ -1,7 +1,8 @@
-//! Certificates without anybody's help: an authority that all nodes make alike from the cluster's key, so that a browser has to be told
-//! once, and each node's own certificate by it, with whatever it is reached by.
+//! Self-managed TLS certificates for the console. All nodes derive the same certificate authority
+//! from the cluster key, so a browser needs to import it only once. That authority signs each
+//! node's certificate, which lists the node's addresses.
 
-use crate::net::Keys;
+use crate::net::SharedKeys;
 use aws_lc_rs::{agreement, signature};
 use axum_server::tls_rustls::RustlsConfig;
 use rcgen::{
@@ -16,32 +17,35 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
+type CertResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Browsers refuse longer ones.
-const LIFE: Duration = Duration::from_secs(397 * 86_400);
-/// The clock of a browser may be behind.
-const BEFORE: Duration = Duration::from_secs(2 * 86_400);
-/// What its key is made for.
-const AUTHORITY: &str = "understudy console authority 1";
+/// The validity period. Browsers reject longer ones.
+const VALIDITY: Duration = Duration::from_secs(397 * 86_400);
+/// How far the certificate is backdated, because a browser's clock may be behind.
+const BACKDATE: Duration = Duration::from_secs(2 * 86_400);
+/// The key derivation context of the authority's key.
+const AUTHORITY_KEY_CONTEXT: &str = "understudy console authority 1";
 
-/// A node's certificate with its key, and the authority's.
+/// A node's certificate and key, and the authority's certificate.
 pub struct Certificate {
-    /// PEM: to be imported once.
+    /// The authority's certificate in PEM format, for import into browsers.
     pub authority: String,
     certificate: CertificateDer<'static>,
-    /// For who asks by the node's name, and nobody else: an authority that was imported before it permitted a name spoils every
-    /// certificate that has the name, at its addresses too.
+    /// A separate certificate, presented only to clients that request the node's name. If an
+    /// imported authority predates that name, a client rejects every certificate that contains it,
+    /// even when connecting by address.
     named: Option<(String, CertificateDer<'static>)>,
     key: Vec<u8>,
 }
 
-/// The same key on all nodes of the cluster.
-fn authority_key(keys: &Keys) -> Made<KeyPair> {
+/// Derives the authority's key, which is the same on all nodes.
+fn authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
     let ring = keys.ring();
-    // One number of four billion is no key of this curve.
+    // About one value in four billion is not a valid P-256 key.
     for round in 0..8 {
-        let secret = ring.first().derive(&format!("{AUTHORITY} {round}"));
+        let secret = ring
+            .first()
+            .derive(&format!("{AUTHORITY_KEY_CONTEXT} {round}"));
         let Ok(private) = agreement::PrivateKey::from_private_key(&agreement::ECDH_P256, &secret)
         else {
             continue;
@@ -54,11 +58,11 @@ fn authority_key(keys: &Keys) -> Made<KeyPair> {
         )?;
         return Ok(KeyPair::try_from(pair.to_pkcs8v1()?.as_ref())?);
     }
-    Err("no key can be made from the cluster's".into())
+    Err("failed to derive a key from the cluster key".into())
 }
 
-/// Year, month and day of a moment.
-fn day(time: SystemTime) -> Made<(i32, u8, u8)> {
+/// Returns the year, month and day of `time`.
+fn to_ymd(time: SystemTime) -> CertResult<(i32, u8, u8)> {
     let text = humantime::format_rfc3339_seconds(time).to_string();
     Ok((
         text[..4].parse()?,
@@ -67,24 +71,26 @@ fn day(time: SystemTime) -> Made<(i32, u8, u8)> {
     ))
 }
 
-/// Not every node's name is one, and a client that cannot read one constraint refuses the whole authority.
+/// Returns `name` in lower case if it is a valid host name. Not every node name is, and a client
+/// rejects the whole authority if it cannot parse one constraint.
 fn host_name(name: &str) -> Option<String> {
     (!name.contains('_') && !name.ends_with('.') && DnsName::try_from(name).is_ok())
         .then(|| name.to_ascii_lowercase())
 }
 
-/// For a `node` that is `reached` at these addresses. The authority vouches for the names of `nodes`.
+/// Issues a certificate for `node` that is valid for `addresses`. The authority is constrained to
+/// the names of `nodes`.
 ///
 /// # Errors
-/// What the cryptography says; nothing that is to be expected.
-pub fn make(
-    keys: &Keys,
+/// Fails only if a cryptographic operation fails, which is not expected.
+pub fn issue(
+    keys: &SharedKeys,
     cluster: &str,
     nodes: &[&str],
     node: &str,
-    reached: &[String],
+    addresses: &[String],
     now: SystemTime,
-) -> Made<Certificate> {
+) -> CertResult<Certificate> {
     let authority_key = authority_key(keys)?;
     let mut authority = CertificateParams::default();
     authority
@@ -92,7 +98,8 @@ pub fn make(
         .push(DnType::CommonName, format!("understudy {cluster}"));
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    // Who imports it believes it of addresses, of the nodes' names, and of nothing beneath those: a node may be called `shop`.
+    // Constrain the authority to IP addresses and the nodes' names. Subdomains are excluded,
+    // because a node may be called `shop`, like a top-level domain.
     let names: Vec<String> = nodes.iter().copied().filter_map(host_name).collect();
     let excluded_subtrees = names
         .iter()
@@ -114,29 +121,30 @@ pub fn make(
         permitted_subtrees,
         excluded_subtrees,
     });
-    // Each signature is another one, and browsers refuse two certificates of one number.
+    // Each signature differs, and browsers reject two different certificates with the same serial
+    // number.
     authority.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
-    // Alike on all nodes and on all days.
+    // Use fixed dates, so that they are the same on all nodes and at every renewal.
     authority.not_before = rcgen::date_time_ymd(2026, 1, 1);
     authority.not_after = rcgen::date_time_ymd(2056, 1, 1);
     let signed = authority.self_signed(&authority_key)?;
     let issuer = Issuer::new(authority, authority_key);
     let key = KeyPair::generate()?;
-    let mut own = CertificateParams::new(reached.to_vec())?;
-    own.distinguished_name.push(DnType::CommonName, node);
-    own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    own.use_authority_key_identifier_extension = true;
+    let mut leaf = CertificateParams::new(addresses.to_vec())?;
+    leaf.distinguished_name.push(DnType::CommonName, node);
+    leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    leaf.use_authority_key_identifier_extension = true;
     let moment = |(year, month, day)| rcgen::date_time_ymd(year, month, day);
-    (own.not_before, own.not_after) = (
-        moment(day(now - BEFORE)?),
-        moment(day(now + LIFE - BEFORE)?),
+    (leaf.not_before, leaf.not_after) = (
+        moment(to_ymd(now - BACKDATE)?),
+        moment(to_ymd(now + VALIDITY - BACKDATE)?),
     );
-    let certificate = own.signed_by(&key, &issuer)?.into();
+    let certificate = leaf.signed_by(&key, &issuer)?.into();
     let mut named = None;
     if let Some(name) = host_name(node).filter(|name| names.contains(name)) {
-        own.subject_alt_names = vec![rcgen::SanType::DnsName(name.as_str().try_into()?)];
-        own.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
-        named = Some((name, own.signed_by(&key, &issuer)?.into()));
+        leaf.subject_alt_names = vec![rcgen::SanType::DnsName(name.as_str().try_into()?)];
+        leaf.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
+        named = Some((name, leaf.signed_by(&key, &issuer)?.into()));
     }
     Ok(Certificate {
         authority: signed.pem(),
@@ -147,23 +155,23 @@ pub fn make(
 }
 
 #[derive(Debug)]
-struct ByName {
+struct SniResolver {
     named: Option<(String, Arc<CertifiedKey>)>,
-    otherwise: Arc<CertifiedKey>,
+    fallback: Arc<CertifiedKey>,
 }
 
-impl ResolvesServerCert for ByName {
+impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let asked = self
+        let requested = self
             .named
             .as_ref()
             .filter(|(name, _)| hello.server_name() == Some(name));
-        Some(asked.map_or(&self.otherwise, |(_, named)| named).clone())
+        Some(requested.map_or(&self.fallback, |(_, named)| named).clone())
     }
 }
 
 impl Certificate {
-    /// SHA-256 of the node's certificate, as browsers show it.
+    /// Returns the SHA-256 fingerprint of the node's certificate, formatted as browsers show it.
     pub fn fingerprint(&self) -> String {
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &self.certificate);
         digest
@@ -174,11 +182,11 @@ impl Certificate {
             .join(":")
     }
 
-    /// For the acceptor.
+    /// Returns the TLS server configuration.
     ///
     /// # Errors
-    /// What TLS says; nothing that is to be expected.
-    pub fn server(&self) -> Made<ServerConfig> {
+    /// Fails only if rustls rejects the key, which is not expected.
+    pub fn server_config(&self) -> CertResult<ServerConfig> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.clone()));
         let key = provider.key_provider.load_private_key(key)?;
@@ -193,20 +201,20 @@ impl Certificate {
             ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let mut config = builder
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(ByName {
+            .with_cert_resolver(Arc::new(SniResolver {
                 named,
-                otherwise: with_key(&self.certificate),
+                fallback: with_key(&self.certificate),
             }));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(config)
     }
 
-    /// The same, to be exchanged while it is used.
+    /// Returns a configuration that can be replaced while it is in use.
     ///
     /// # Errors
-    /// See [`Certificate::server`].
-    pub fn shared(&self) -> Made<RustlsConfig> {
-        Ok(RustlsConfig::from_config(Arc::new(self.server()?)))
+    /// See [`Certificate::server_config`].
+    pub fn reloadable_config(&self) -> CertResult<RustlsConfig> {
+        Ok(RustlsConfig::from_config(Arc::new(self.server_config()?)))
     }
 }
 
@@ -217,12 +225,12 @@ mod tests {
     use fsrepl::wire::keys::Key;
 
     #[test]
-    fn the_authority_vouches_for_nodes_and_nothing_beneath_them() {
+    fn authority_permits_node_names_but_not_subdomains() {
         use rustls::client::{WebPkiServerVerifier, danger::ServerCertVerifier};
         use rustls::pki_types::{UnixTime, pem::PemObject};
-        let keys: Keys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        let made = |nodes: &[&str]| {
-            make(
+        let keys: SharedKeys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
+        let issue_for = |nodes: &[&str]| {
+            issue(
                 &keys,
                 "c",
                 nodes,
@@ -235,8 +243,10 @@ mod tests {
         let mut roots = rustls::RootCertStore::empty();
         roots
             .add(
-                CertificateDer::from_pem_slice(made(&["Shop", "a..b", "1"]).authority.as_bytes())
-                    .unwrap(),
+                CertificateDer::from_pem_slice(
+                    issue_for(&["Shop", "a..b", "1"]).authority.as_bytes(),
+                )
+                .unwrap(),
             )
             .unwrap();
         let client = WebPkiServerVerifier::builder_with_provider(
@@ -245,7 +255,7 @@ mod tests {
         )
         .build()
         .unwrap();
-        let believes = |certificate, name: &str| {
+        let is_trusted = |certificate, name: &str| {
             client
                 .verify_server_cert(
                     &certificate,
@@ -259,16 +269,16 @@ mod tests {
         for name in ["shop", "bank.shop", "later"] {
             let Certificate {
                 certificate, named, ..
-            } = made(&[name]);
-            assert!(believes(certificate, "10.0.0.1"), "{name}");
-            assert_eq!(believes(named.unwrap().1, name), name == "shop", "{name}");
+            } = issue_for(&[name]);
+            assert!(is_trusted(certificate, "10.0.0.1"), "{name}");
+            assert_eq!(is_trusted(named.unwrap().1, name), name == "shop", "{name}");
         }
     }
 
     #[test]
     fn one_authority_for_all_nodes_of_a_cluster() {
-        let keys: Keys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        let one = make(
+        let keys: SharedKeys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
+        let one = issue(
             &keys,
             "c",
             &[],
@@ -277,7 +287,7 @@ mod tests {
             SystemTime::now(),
         )
         .unwrap();
-        let other = make(
+        let other = issue(
             &keys,
             "c",
             &[],
@@ -286,11 +296,12 @@ mod tests {
             SystemTime::now(),
         )
         .unwrap();
-        let public = |keys: &Keys| authority_key(keys).unwrap().public_key_raw().to_vec();
+        let public = |keys: &SharedKeys| authority_key(keys).unwrap().public_key_raw().to_vec();
         assert_eq!(public(&keys), public(&keys));
-        let stranger: Keys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        assert_ne!(public(&keys), public(&stranger));
-        assert!(one.server().is_ok() && other.server().is_ok());
+        let other_cluster: SharedKeys =
+            KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
+        assert_ne!(public(&keys), public(&other_cluster));
+        assert!(one.server_config().is_ok() && other.server_config().is_ok());
         assert_ne!(one.fingerprint(), other.fingerprint());
         assert_eq!(one.fingerprint().len(), 95);
     }

@@ -1,31 +1,34 @@
-//! The console: what the command line can do on this node, for browsers and for scripts, on a port of its own behind TLS and a login.
+//! The web console and its API. It offers this node's command-line functions to browsers and
+//! scripts, on a separate port with TLS and a login.
 //!
 //! ```text
-//! certificate.rs  without anybody's help
-//! requests.rs     to routes and their OpenAPI description
-//! setup.rs        the same page on a server that has no cluster yet, and no daemon
-//! web/            the page: read by the browser as it is; who may do what is in `crate::login`
+//! certificate.rs  self-managed TLS certificates
+//! requests.rs     routes and their OpenAPI description
+//! setup.rs        the same page on a server that has no cluster or daemon yet
+//! web/            the static page; authentication is in `crate::login`
 //! ```
 //!
-//! Requests become those of [`crate::api`] and go the way of the command line's, to whatever node they concern.
+//! HTTP requests are translated to [`crate::api`] requests and are routed to the affected nodes
+//! like those of the command line.
 
 mod certificate;
 mod requests;
 pub mod setup;
 
-use super::{Gate, limits, server};
+use super::{LimitingAcceptor, limits, server};
 use crate::api::console::{
-    After, ConsoleAt, Credentials, Fingerprint, GoodSide, Happened, KeptTrees, Lagging, LoggedIn,
-    Me, NewUser, Newest, Nothing, Noticed, OfClient, OfModule, OfUser, Refused, Support, ToModule,
-    Told, UserList, UsersChanged, Verb, Wanted,
+    ChannelResult, ClientParam, ConflictCopyList, Credentials, CurrentUser, ErrorResponse,
+    EventList, EventQuery, Fingerprint, LagResponse, LoginResponse, ModuleCommandParams,
+    ModuleParam, NewUser, NoParams, NodeConsole, NotifyTestResponse, SourceParam, StatusPoll,
+    StatusUpdate, SupportResponse, UserList, UserParam, UsersChanged, Verb,
 };
-use crate::api::setup::{Checked, NewModule, Templates};
+use crate::api::setup::{ModuleCheckResult, NewModule, Templates};
 use crate::api::status::ClusterStatus;
 use crate::api::{self, Request, SCHEMA, status};
 use crate::daemon::node::Node;
 use crate::daemon::operator;
-use crate::login::{self, Login, Role, Users, Who};
-use crate::module::events::{Entry, Kind, LogEvent};
+use crate::login::{self, AuthenticatedUser, Authenticator, Role, Users};
+use crate::module::events::{Entry, EventKind, LogEvent};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{Method, StatusCode, header};
@@ -33,11 +36,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
 use certificate::Certificate;
+use fsrepl::connection_limiter::PortSlots;
 use fsrepl::node::{api as engine, control, options::Ack};
-use fsrepl::places::PortSlots;
 use fsrepl::report::{Failure, FailureKind};
 use parking_lot::RwLock;
-use requests::{Admits, Call, Requests};
+use requests::{ApiRouter, Call, SessionAuth};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -49,8 +52,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, Semaphore, watch};
 
-/// The page. Nothing is loaded from anywhere else.
-const PAGE: [(&str, &str, &str); 4] = [
+/// The path, content type and content of each static file. The page loads nothing from other
+/// origins.
+const STATIC_FILES: [(&str, &str, &str); 4] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -73,24 +77,25 @@ const PAGE: [(&str, &str, &str); 4] = [
     ),
 ];
 
-/// What all requests share.
+/// The state shared by all requests.
 pub struct Console {
     node: Arc<Node>,
-    feed: Feed,
+    feed: StatusFeed,
     certificate: RwLock<Certificate>,
     pub(super) tls: RustlsConfig,
-    places: Arc<PortSlots>,
-    asking: Arc<Semaphore>,
-    /// One password at a time: whoever guesses keeps nobody who is inside from anything.
-    guessing: Arc<Semaphore>,
-    /// Pages ask for the lag by themselves, of engines that may hang: no order waits behind that.
-    lagging: Arc<Semaphore>,
+    slots: Arc<PortSlots>,
+    request_permits: Arc<Semaphore>,
+    /// Serialises password checks, so that guessing cannot starve authenticated users.
+    login_permits: Arc<Semaphore>,
+    /// Serialises lag queries. Pages send them automatically and an engine may hang, so they must
+    /// not delay commands.
+    lag_permits: Arc<Semaphore>,
 }
 
-/// An answer, or why there is none.
+/// A response or an error.
 type HttpResult = Result<Response, HttpFailure>;
 
-/// A failure on its way to a browser.
+/// A failure with its HTTP status.
 struct HttpFailure(StatusCode, Failure);
 
 impl From<Failure> for HttpFailure {
@@ -112,17 +117,17 @@ impl IntoResponse for HttpFailure {
             status,
             Failure {
                 kind,
-                what,
-                why,
-                cure,
+                operation,
+                reason,
+                hint,
                 ..
             },
         ) = self;
-        let body = Refused {
+        let body = ErrorResponse {
             schema: SCHEMA,
-            what,
-            why,
-            cure,
+            operation,
+            reason,
+            hint,
             code: kind.exit_code(),
         };
         (
@@ -134,48 +139,56 @@ impl IntoResponse for HttpFailure {
     }
 }
 
-fn refuse(status: StatusCode, what: &str, why: impl Into<String>, cure: &str) -> HttpFailure {
-    HttpFailure(status, Failure::new(FailureKind::Refused, what, why, cure))
+fn refuse(
+    status: StatusCode,
+    operation: &str,
+    reason: impl Into<String>,
+    hint: &str,
+) -> HttpFailure {
+    HttpFailure(
+        status,
+        Failure::new(FailureKind::Refused, operation, reason, hint),
+    )
 }
 
-fn say(answer: &impl Serialize) -> HttpResult {
-    let text = serde_json::to_string(answer).map_err(|why| {
+fn json_response(response: &impl Serialize) -> HttpResult {
+    let text = serde_json::to_string(response).map_err(|err| {
         Failure::new(
             FailureKind::Failed,
-            "cannot answer",
-            why.to_string(),
+            "cannot handle the request",
+            err.to_string(),
             "see `understudy status`",
         )
     })?;
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-fn nothing_there() -> HttpFailure {
+fn not_found() -> HttpFailure {
     refuse(
         StatusCode::NOT_FOUND,
-        "cannot answer",
-        "there is nothing of that name",
+        "cannot handle the request",
+        "the resource does not exist",
         "see docs/console.md",
     )
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
+fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
     let body = if body.is_empty() { b"{}" } else { body };
-    serde_json::from_slice(body).map_err(|why| {
+    serde_json::from_slice(body).map_err(|err| {
         Failure::new(
             FailureKind::Usage,
-            "cannot understand the request",
-            why.to_string(),
+            "invalid request",
+            err.to_string(),
             "see docs/console.md",
         )
         .into()
     })
 }
 
-/// By whatever addresses a browser finds this node.
-fn reached(node: &Node) -> BTreeSet<String> {
-    let own = &node.cluster.nodes[usize::from(node.me.0)];
-    let mut all: BTreeSet<String> = own
+/// Returns all addresses and names by which a browser can reach this node.
+fn reachable_names(node: &Node) -> BTreeSet<String> {
+    let local = &node.cluster.nodes[usize::from(node.local_id.0)];
+    let mut all: BTreeSet<String> = local
         .networks
         .iter()
         .map(|network| network.advertise.to_string())
@@ -193,10 +206,11 @@ fn reached(node: &Node) -> BTreeSet<String> {
     all
 }
 
-/// Those in a network in which the console answers anyway. Another one, or a cloud's, may be public where the nodes' own are not.
+/// Returns the virtual addresses in networks on which the console already listens. An address in
+/// another network, or one managed by a cloud, may be public although the nodes' addresses are not.
 fn virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
-    let (own, modules) = (
-        &node.cluster.nodes[usize::from(node.me.0)].networks,
+    let (local, modules) = (
+        &node.cluster.nodes[usize::from(node.local_id.0)].networks,
         node.modules.read(),
     );
     let all = modules
@@ -204,7 +218,7 @@ fn virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
         .flat_map(|handle| &handle.module.virtual_ips);
     all.filter(|one| {
         one.script.is_none()
-            && own
+            && local
                 .iter()
                 .any(|network| vip::interface::in_network(one.address, network.bind, one.prefix))
     })
@@ -213,23 +227,25 @@ fn virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
 }
 
 impl Console {
-    /// Of this node, with a new certificate.
+    /// Creates this node's console with a new certificate.
     ///
     /// # Errors
-    /// In words; nothing that is to be expected.
+    /// Fails if the certificate cannot be generated, which is not expected.
     pub fn new(node: &Arc<Node>) -> Result<Arc<Console>, String> {
-        let certificate = make(node).map_err(|why| why.to_string())?;
-        let tls = certificate.shared().map_err(|why| why.to_string())?;
+        let certificate = issue_certificate(node).map_err(|err| err.to_string())?;
+        let tls = certificate
+            .reloadable_config()
+            .map_err(|err| err.to_string())?;
         *node.console.fingerprint.lock() = certificate.fingerprint();
         Ok(Arc::new(Console {
             node: node.clone(),
-            feed: Feed::default(),
+            feed: StatusFeed::default(),
             certificate: RwLock::new(certificate),
             tls,
-            places: PortSlots::new(limits::CONSOLE, limits::CONSOLE_EACH),
-            asking: Arc::new(Semaphore::new(limits::CONSOLE_ASKING)),
-            guessing: Arc::new(Semaphore::new(1)),
-            lagging: Arc::new(Semaphore::new(1)),
+            slots: PortSlots::new(limits::CONSOLE_CONNECTIONS, limits::CONSOLE_PER_CLIENT),
+            request_permits: Arc::new(Semaphore::new(limits::CONSOLE_CONCURRENT_QUERIES)),
+            login_permits: Arc::new(Semaphore::new(1)),
+            lag_permits: Arc::new(Semaphore::new(1)),
         }))
     }
 
@@ -239,12 +255,12 @@ impl Console {
         tls: &RustlsConfig,
         routes: &Router,
     ) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
-        let tls = RustlsAcceptor::new(tls.clone()).handshake_timeout(limits::HANDSHAKE);
+        let tls = RustlsAcceptor::new(tls.clone()).handshake_timeout(limits::HANDSHAKE_TIMEOUT);
         let server = server(
             listener,
-            tls.acceptor(Gate {
-                places: self.places.clone(),
-                by_answer: false,
+            tls.acceptor(LimitingAcceptor {
+                slots: self.slots.clone(),
+                trust_on_response: false,
             }),
         )?;
         Ok(server.serve(
@@ -254,22 +270,31 @@ impl Console {
         ))
     }
 
-    /// Listens there whether they are on this node or not, so that no takeover has to think of the console. They have a certificate
-    /// of their own, which can take a new address in without costing anybody the page at the node's.
-    pub async fn at_virtual_addresses(self: Arc<Console>, routes: Router) {
+    /// Listens on the virtual addresses whether or not this node holds them, so that a failover
+    /// needs no action by the console.
+    ///
+    /// These addresses have a separate certificate, so a new address can be added without
+    /// interrupting pages that use the node's own address.
+    pub async fn serve_virtual_addresses(self: Arc<Console>, routes: Router) {
         let tls = RustlsConfig::from_config(self.tls.get_inner());
         let mut open: BTreeMap<IpAddr, tokio::task::JoinHandle<_>> = BTreeMap::new();
-        let mut made_for = None;
+        let mut issued_for = None;
         loop {
             let mut new = virtual_addresses(&self.node);
-            // Not at each reload: a page whose certificate was accepted by hand ends with it.
-            let wanted = Some((reached(&self.node), self.certificate.read().fingerprint()));
-            if made_for != wanted {
-                made_for = wanted;
-                match make(&self.node).and_then(|certificate| certificate.server()) {
+            // Do not regenerate the certificate on every reload, because that breaks pages whose
+            // certificate was accepted manually.
+            let wanted = Some((
+                reachable_names(&self.node),
+                self.certificate.read().fingerprint(),
+            ));
+            if issued_for != wanted {
+                issued_for = wanted;
+                match issue_certificate(&self.node)
+                    .and_then(|certificate| certificate.server_config())
+                {
                     Ok(config) => tls.reload_from_config(Arc::new(config)),
-                    Err(why) => {
-                        tracing::error!(%why, "the console keeps its former certificate at virtual addresses")
+                    Err(err) => {
+                        tracing::error!(%err, "failed to create a certificate for the console's virtual addresses: keeping the previous one")
                     }
                 }
             }
@@ -283,81 +308,93 @@ impl Console {
                     .and_then(|listener| self.serve(listener, &tls, &routes))
                 {
                     Ok(serving) => drop(open.insert(ip, tokio::spawn(serving))),
-                    Err(why) => {
-                        tracing::warn!(%why, %address, "the console is not served at this virtual address")
+                    Err(err) => {
+                        tracing::warn!(%err, %address, "failed to serve the console on this virtual address")
                     }
                 }
             }
-            self.node.console.readdress.notified().await;
+            self.node.console.addresses_changed.notified().await;
         }
     }
 
-    /// A new certificate when it is time, or with another key; not for a new module's address, since a browser that has accepted one by hand
-    /// would lose its page.
-    pub async fn renew(self: Arc<Console>) {
+    /// Renews the certificate when it is due or the cluster key changes. A new module address does
+    /// not trigger a renewal, because a browser that accepted the certificate manually would lose
+    /// its page.
+    pub async fn renew_certificate(self: Arc<Console>) {
         let key = || self.node.keys.ring().first().id;
-        let (mut made, mut by) = (SystemTime::now(), key());
+        let (mut issued_at, mut key_id) = (SystemTime::now(), key());
         loop {
-            tokio::time::sleep(limits::RENEW).await;
-            if by == key() && made.elapsed().is_ok_and(|age| age < limits::CERTIFICATE) {
+            tokio::time::sleep(limits::RELOAD_INTERVAL).await;
+            if key_id == key()
+                && issued_at
+                    .elapsed()
+                    .is_ok_and(|age| age < limits::CERTIFICATE_RENEWAL_AGE)
+            {
                 continue;
             }
-            by = key();
-            let renewed = make(&self.node).and_then(|certificate| {
-                self.tls.reload_from_config(Arc::new(certificate.server()?));
+            key_id = key();
+            let renewed = issue_certificate(&self.node).and_then(|certificate| {
+                self.tls
+                    .reload_from_config(Arc::new(certificate.server_config()?));
                 Ok(certificate)
             });
             match renewed {
                 Ok(certificate) => {
                     *self.node.console.fingerprint.lock() = certificate.fingerprint();
                     *self.certificate.write() = certificate;
-                    made = SystemTime::now();
-                    self.node.console.readdress.notify_one();
+                    issued_at = SystemTime::now();
+                    self.node.console.addresses_changed.notify_one();
                 }
-                Err(why) => tracing::error!(%why, "the console keeps its former certificate"),
+                Err(err) => {
+                    tracing::error!(%err, "failed to renew the console's certificate: keeping the previous one")
+                }
             }
         }
     }
 
-    /// To nodes that may have older ones.
-    pub async fn tell_users(self: Arc<Console>) {
+    /// Sends the users to nodes that may have an older version.
+    pub async fn push_users(self: Arc<Console>) {
         loop {
-            if self.node.console.untold.load(SeqCst) {
-                let _ = self.ask(operator::tell_users).await;
+            if self.node.console.needs_push.load(SeqCst) {
+                let _ = self.run_blocking(operator::push_users).await;
             }
-            let _ = tokio::time::timeout(limits::RENEW, self.node.console.tell.notified()).await;
+            let _ = tokio::time::timeout(
+                limits::RELOAD_INTERVAL,
+                self.node.console.push_now.notified(),
+            )
+            .await;
         }
     }
 
-    /// Keeps the newest status for open pages.
-    pub async fn feed(self: Arc<Console>) {
-        self.feed.keep(&self.node).await;
+    /// Keeps the status up to date for open pages.
+    pub async fn run_feed(self: Arc<Console>) {
+        self.feed.run(&self.node).await;
     }
 
-    /// Does what may block in a thread of its own.
-    async fn ask<T: Send + 'static>(
+    /// Runs blocking work on a separate thread.
+    async fn run_blocking<T: Send + 'static>(
         self: &Arc<Console>,
         work: impl FnOnce(&Arc<Node>) -> T + Send + 'static,
     ) -> Result<T, HttpFailure> {
         let node = self.node.clone();
-        in_turn(&self.asking, move || work(&node)).await
+        run_with_permit(&self.request_permits, move || work(&node)).await
     }
 
-    /// The same of a request that any command line could have made.
+    /// Executes an API request as the command line would, on a separate thread.
     async fn request<A: DeserializeOwned>(
         self: &Arc<Console>,
         request: Request,
     ) -> Result<A, HttpFailure> {
-        typed(
-            self.ask(move |node| operator::answer(node, request))
+        decode_response(
+            self.run_blocking(move |node| operator::dispatch(node, request))
                 .await??,
         )
     }
 }
 
-impl Admits for Console {
-    fn who(&self, session: &str) -> Option<Who> {
-        login::who(
+impl SessionAuth for Console {
+    fn authenticate(&self, session: &str) -> Option<AuthenticatedUser> {
+        login::verify_session(
             &self.node.keys,
             &self.node.console.users(),
             session,
@@ -365,57 +402,59 @@ impl Admits for Console {
         )
     }
 
-    fn places(&self) -> &Arc<PortSlots> {
-        &self.places
+    fn slots(&self) -> &Arc<PortSlots> {
+        &self.slots
     }
 }
 
-fn typed<A: DeserializeOwned>(answer: Value) -> Result<A, HttpFailure> {
-    let strange = |why: serde_json::Error| {
+fn decode_response<A: DeserializeOwned>(response: Value) -> Result<A, HttpFailure> {
+    let invalid = |err: serde_json::Error| {
         Failure::new(
             FailureKind::Failed,
-            "cannot understand what a node answered",
-            why.to_string(),
+            "invalid response from a node",
+            err.to_string(),
             "see `understudy status`",
         )
     };
-    Ok(serde_json::from_value(answer).map_err(strange)?)
+    Ok(serde_json::from_value(response).map_err(invalid)?)
 }
 
-/// As many at once as there are `turns`.
-async fn in_turn<T: Send + 'static>(
-    turns: &Arc<Semaphore>,
+/// Runs blocking work once a permit is available. Fails with status 503 if none becomes available
+/// in time.
+async fn run_with_permit<T: Send + 'static>(
+    permits: &Arc<Semaphore>,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpFailure> {
     let busy = || {
         refuse(
             StatusCode::SERVICE_UNAVAILABLE,
-            "cannot answer",
-            "too much is asked at once",
-            "ask again",
+            "cannot handle the request",
+            "too many concurrent requests",
+            "try again",
         )
     };
-    let turn = tokio::time::timeout(limits::ANSWER, turns.clone().acquire_owned()).await;
-    let turn = turn.ok().and_then(Result::ok).ok_or_else(busy)?;
+    let permit =
+        tokio::time::timeout(limits::RESPONSE_TIMEOUT, permits.clone().acquire_owned()).await;
+    let permit = permit.ok().and_then(Result::ok).ok_or_else(busy)?;
     let working = move || {
-        let answer = work();
-        drop(turn);
-        answer
+        let response = work();
+        drop(permit);
+        response
     };
     tokio::task::spawn_blocking(working)
         .await
         .map_err(|_| busy())
 }
 
-fn make(node: &Node) -> Result<Certificate, Box<dyn std::error::Error + Send + Sync>> {
-    let names: Vec<String> = reached(node).into_iter().collect();
+fn issue_certificate(node: &Node) -> Result<Certificate, Box<dyn std::error::Error + Send + Sync>> {
+    let names: Vec<String> = reachable_names(node).into_iter().collect();
     let nodes: Vec<&str> = node
         .cluster
         .nodes
         .iter()
         .map(|member| member.name.as_str())
         .collect();
-    certificate::make(
+    certificate::issue(
         &node.keys,
         &node.cluster.name,
         &nodes,
@@ -425,170 +464,173 @@ fn make(node: &Node) -> Result<Certificate, Box<dyn std::error::Error + Send + S
     )
 }
 
-/// What can be asked.
-fn requests() -> Requests {
+/// Declares the console's API.
+fn api_routes() -> ApiRouter {
     let (viewer, operator, admin) = (Some(Role::Viewer), Some(Role::Operator), Some(Role::Admin));
-    Requests::default()
-        .with(
+    ApiRouter::default()
+        .route(
             &Method::POST,
             "/api/v1/login",
             None,
-            "Gives a token for a name and a password, or for a link",
+            "Returns a session token for a name and password, or for a login link",
             log_in,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/me",
             viewer,
-            "Who one is, and where the other nodes' consoles are",
-            me,
+            "Returns the current user and the console URLs of all nodes",
+            current_user,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/certificate",
             viewer,
-            "The fingerprint of this node's certificate",
+            "Returns the fingerprint of this node's certificate",
             fingerprint,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/status",
             viewer,
-            "The cluster, as soon as it is another than `after`",
-            newest,
+            "Returns the cluster status as soon as its number differs from `after`",
+            poll_status,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/events",
             viewer,
-            "What happened on all nodes, oldest first",
+            "Returns the events of all nodes, oldest first",
             events,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/modules/{module}/sides",
             viewer,
-            "What each node has before the very first start",
-            sides,
+            "Describes each node's data before the first start",
+            inspect_first_start,
         )
-        .with(
+        .route(
             &Method::POST,
             "/api/v1/modules/{module}/{verb}",
             operator,
-            "An order to a module; `promote` takes the role admin",
-            order,
+            "Runs a module command; `promote` requires the admin role",
+            run_command,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/modules/{module}/kept",
             viewer,
-            "Data that gave way, on all nodes",
-            kept,
+            "Lists the conflict copies on all nodes",
+            list_conflict_copies,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/modules/{module}/lag",
             viewer,
-            "What is acknowledged and still on its way",
+            "Returns the replication lag: acknowledged writes that are still in flight",
             lag,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/modules/{module}/whose",
             viewer,
-            "Which server of a farm has a client",
-            whose,
+            "Returns the farm server to which a client is assigned",
+            find_client_owner,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/templates",
             admin,
-            "The ready modules, and what each wants to know",
+            "Lists the module templates and their parameters",
             templates,
         )
-        .with(
+        .route(
             &Method::POST,
             "/api/v1/modules",
             admin,
-            "Checks a module from a template on all nodes, and makes it there",
-            create,
+            "Validates a module from a template on all nodes, and creates it",
+            create_module,
         )
-        // Files of the configuration hold secrets.
-        .with(
+        // Configuration files contain secrets.
+        .route(
             &Method::GET,
             "/api/v1/differences",
             admin,
-            "What differs between the nodes' configuration",
+            "Returns the differences between the nodes' configurations",
             differences,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/users",
             admin,
-            "The console's users",
+            "Lists the console's users",
             users,
         )
-        .with(
+        .route(
             &Method::POST,
             "/api/v1/users",
             admin,
-            "Adds a user or changes one",
+            "Adds or updates a user",
             set_user,
         )
-        .with(
+        .route(
             &Method::DELETE,
             "/api/v1/users/{name}",
             admin,
             "Removes a user",
             remove_user,
         )
-        .with(
+        .route(
             &Method::POST,
             "/api/v1/notices",
             operator,
-            "Sends a test to all who are told",
-            test_notices,
+            "Sends a test notification on all channels",
+            test_notifications,
         )
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/support",
             admin,
-            "The support file of all nodes",
+            "Returns the support bundles of all nodes",
             support,
         )
 }
 
-/// The routes of the port.
+/// Returns the routes of the console port.
 pub fn router(console: Arc<Console>) -> Router {
     with_page(
-        requests().routes.route("/authority.pem", get(authority)),
+        api_routes().routes.route("/authority.pem", get(authority)),
         console,
     )
 }
 
-fn description() -> Value {
-    setup::requests(requests().of_another()).description()
+fn openapi_description() -> Value {
+    setup::api_routes(api_routes().for_other_server()).description()
 }
 
-fn with_page<S: Admits>(routes: Router<Arc<S>>, console: Arc<S>) -> Router {
-    let description = description();
-    let mut routes = routes.route("/api/v1/openapi.json", get(async move || say(&description)));
-    for (path, kind, text) in PAGE {
+fn with_page<S: SessionAuth>(routes: Router<Arc<S>>, console: Arc<S>) -> Router {
+    let description = openapi_description();
+    let mut routes = routes.route(
+        "/api/v1/openapi.json",
+        get(async move || json_response(&description)),
+    );
+    for (path, kind, text) in STATIC_FILES {
         routes = routes.route(
             path,
             get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }),
         );
     }
     routes
-        .fallback(async || nothing_there())
+        .fallback(async || not_found())
         .method_not_allowed_fallback(requests::unknown_method)
-        .layer(axum::middleware::map_response(guarded))
-        .layer(DefaultBodyLimit::max(limits::BODY))
+        .layer(axum::middleware::map_response(add_security_headers))
+        .layer(DefaultBodyLimit::max(limits::MAX_BODY_BYTES))
         .with_state(console)
 }
 
-/// Whatever is answered is for this page alone, and is not kept.
-async fn guarded(mut response: Response) -> Response {
+/// Adds headers that restrict the response to this page and prevent caching.
+async fn add_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     let all = [
         (header::CACHE_CONTROL, "no-store"),
@@ -605,20 +647,20 @@ async fn guarded(mut response: Response) -> Response {
     response
 }
 
-fn must_be(who: &Who, role: Role) -> Result<(), HttpFailure> {
-    if who.role >= role {
+fn require_role(principal: &AuthenticatedUser, role: Role) -> Result<(), HttpFailure> {
+    if principal.role >= role {
         return Ok(());
     }
     let needed = json!(role);
-    let why = format!(
-        "{} may not do that: it takes the role {}",
-        who.name,
+    let reason = format!(
+        "user {} does not have the required role {}",
+        principal.name,
         needed.as_str().unwrap_or_default()
     );
     Err(refuse(
         StatusCode::FORBIDDEN,
-        "cannot do that",
-        why,
+        "permission denied",
+        reason,
         "ask an administrator",
     ))
 }
@@ -627,67 +669,68 @@ async fn log_in(
     Call {
         console,
         from,
-        asked: given,
+        input: given,
         ..
-    }: Call<Nothing, Credentials>,
-) -> Result<LoggedIn, HttpFailure> {
+    }: Call<NoParams, Credentials>,
+) -> Result<LoginResponse, HttpFailure> {
     let (from, node) = (from.to_canonical(), console.node.clone());
     let users = node.console.users();
     let found = match given.link {
-        // Nobody guesses those: they wait for nothing.
-        Some(word) => node.console.login.by_link(&word, node.now()),
-        None => by_password(&console, from, users.clone(), given.name, given.password).await?,
+        // Link tokens cannot be guessed, so they are not rate-limited.
+        Some(secret) => node.console.login.redeem_link_token(&secret, node.now()),
+        None => check_password(&console, from, users.clone(), given.name, given.password).await?,
     };
-    let_in(found, from, &node.keys, &users)
+    start_session(found, from, &node.keys, &users)
 }
 
-fn let_in(
-    found: Option<Who>,
+fn start_session(
+    found: Option<AuthenticatedUser>,
     from: IpAddr,
-    keys: &crate::net::Keys,
+    keys: &crate::net::SharedKeys,
     users: &Users,
-) -> Result<LoggedIn, HttpFailure> {
-    let who = found.ok_or_else(|| {
-        tracing::warn!(%from, "somebody could not log in at the console");
-        let cure = "look at the name and the password; links are good once, for ten minutes: `understudy console` makes another";
-        refuse(StatusCode::UNAUTHORIZED, "cannot log in", "these are not the right words", cure)
+) -> Result<LoginResponse, HttpFailure> {
+    let principal = found.ok_or_else(|| {
+        tracing::warn!(%from, "failed login at the console");
+        let hint = "check the name and password; a link works once and expires after ten minutes, and `understudy console` creates a new one";
+        refuse(StatusCode::UNAUTHORIZED, "cannot log in", "invalid credentials", hint)
     })?;
-    tracing::info!(%from, name = who.name, "logged in at the console");
-    let token = login::session(keys, users, &who, SystemTime::now());
-    Ok(LoggedIn {
+    tracing::info!(%from, name = principal.name, "logged in at the console");
+    let token = login::create_session(keys, users, &principal, SystemTime::now());
+    Ok(LoginResponse {
         schema: SCHEMA,
-        who,
+        who: principal,
         token,
     })
 }
 
-/// One at a time: whoever guesses waits longer each time, and keeps nobody who is inside from anything.
-async fn by_password(
+/// Verifies a password. Checks are serialised and failures back off, so guessing cannot starve
+/// authenticated users.
+async fn check_password(
     console: &Arc<Console>,
     from: IpAddr,
     users: Users,
     name: String,
     password: String,
-) -> Result<Option<Who>, HttpFailure> {
+) -> Result<Option<AuthenticatedUser>, HttpFailure> {
     let node = console.node.clone();
-    let judged = in_turn(&console.guessing, move || {
+    let verified = run_with_permit(&console.login_permits, move || {
         let (login, now) = (&node.console.login, node.now());
-        let wait = login.wait(from, now);
+        let wait = login.remaining_backoff(from, now);
         if !wait.is_zero() {
             return Err(wait);
         }
-        let found = Login::by_password(&users, &name, &password);
+        let found = Authenticator::verify_password(&users, &name, &password);
         if found.is_none() {
-            login.wrong(from, now);
+            login.record_failure(from, now);
         }
         Ok(found)
     });
-    judged.await?.map_err(|wait| {
-        let why = format!("there were too many wrong words from {from}");
+    verified.await?.map_err(|wait| {
+        let reason = format!("too many failed attempts from {from}");
         refuse(
             StatusCode::TOO_MANY_REQUESTS,
             "cannot log in",
-            why,
+            reason,
             &format!("try again in {} s", wait.as_secs() + 1),
         )
     })
@@ -702,7 +745,7 @@ async fn authority(State(console): State<Arc<Console>>) -> Response {
 }
 
 async fn fingerprint(
-    Call { console, .. }: Call<Nothing, Nothing>,
+    Call { console, .. }: Call<NoParams, NoParams>,
 ) -> Result<Fingerprint, HttpFailure> {
     let fingerprint = console.certificate.read().fingerprint();
     Ok(Fingerprint {
@@ -711,36 +754,46 @@ async fn fingerprint(
     })
 }
 
-async fn me(Call { console, who, .. }: Call<Nothing, Nothing>) -> Result<Me, HttpFailure> {
+async fn current_user(
+    Call {
+        console, principal, ..
+    }: Call<NoParams, NoParams>,
+) -> Result<CurrentUser, HttpFailure> {
     let node = &console.node;
     let at = |member: &crate::config::NodeConfig| {
         let address = SocketAddr::new(member.networks[0].advertise, node.cluster.ports.console);
-        ConsoleAt {
+        NodeConsole {
             node: member.name.clone(),
             url: format!("https://{address}/"),
         }
     };
-    Ok(Me {
+    Ok(CurrentUser {
         schema: SCHEMA,
-        who,
+        who: principal,
         node: node.name().to_owned(),
         consoles: node.cluster.nodes.iter().map(at).collect(),
     })
 }
 
-/// The status, as soon as it is another one than number `after`, or after a while as it is.
-async fn newest(Call { console, asked, .. }: Call<Nothing, After>) -> Result<Newest, HttpFailure> {
-    Ok(console.feed.after(asked.after, limits::POLL).await)
+/// Returns the status as soon as its number differs from `after`, or no status when the poll times
+/// out.
+async fn poll_status(
+    Call { console, input, .. }: Call<NoParams, StatusPoll>,
+) -> Result<StatusUpdate, HttpFailure> {
+    Ok(console
+        .feed
+        .wait_for_update(input.after, limits::LONG_POLL_TIMEOUT)
+        .await)
 }
 
 async fn events(
-    Call { console, asked, .. }: Call<Nothing, Wanted>,
-) -> Result<Happened, HttpFailure> {
-    let count = asked.count.clamp(1, limits::EVENTS);
+    Call { console, input, .. }: Call<NoParams, EventQuery>,
+) -> Result<EventList, HttpFailure> {
+    let count = input.count.clamp(1, limits::MAX_EVENTS);
     let events = console
-        .ask(move |node| all_events(node, asked.module.as_deref(), count))
+        .run_blocking(move |node| all_events(node, input.module.as_deref(), count))
         .await?;
-    Ok(Happened {
+    Ok(EventList {
         schema: SCHEMA,
         events,
     })
@@ -760,40 +813,41 @@ fn all_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
     {
         for id in &module.nodes {
             let name = node.cluster.name_of(*id).to_owned();
-            let log = api::Log {
+            let log = api::LogRequest {
                 module: module.name.clone(),
                 node: Some(name),
                 count: Some(count),
-                ..api::Log::default()
+                ..api::LogRequest::default()
             };
-            // A node that is away tells nothing: the status says that it is.
-            let told = operator::answer(node, Request::Log(log))
+            // Skip unreachable nodes; the status already reports them.
+            let results = operator::dispatch(node, Request::ReadLog(log))
                 .ok()
-                .and_then(|value| serde_json::from_value::<api::Events>(value).ok());
-            all.extend(told.unwrap_or_default().events);
+                .and_then(|value| serde_json::from_value::<api::LogResponse>(value).ok());
+            all.extend(results.unwrap_or_default().events);
         }
     }
     all.sort_by(|a, b| a.time.cmp(&b.time));
     all.split_off(all.len().saturating_sub(count as usize))
 }
 
-/// Names of files are the application's data: only admins, who are root anyway, read them.
-async fn sides(
+/// File names are application data, so they are shown only to administrators, who have
+/// root-equivalent access anyway.
+async fn inspect_first_start(
     Call {
         console,
-        who,
-        of,
-        asked,
+        principal,
+        path_params,
+        input,
         ..
-    }: Call<OfModule, GoodSide>,
-) -> Result<api::Sides, HttpFailure> {
-    let mut found: api::Sides = console
-        .request(Request::FirstLook {
-            module: of.module,
-            node: asked.node,
+    }: Call<ModuleParam, SourceParam>,
+) -> Result<api::FirstStartReport, HttpFailure> {
+    let mut found: api::FirstStartReport = console
+        .request(Request::InspectFirstStart {
+            module: path_params.module,
+            node: input.node,
         })
         .await?;
-    if who.role < Role::Admin {
+    if principal.role < Role::Admin {
         found
             .sides
             .iter_mut()
@@ -803,24 +857,27 @@ async fn sides(
     Ok(found)
 }
 
-/// With names as in [`sides`].
-async fn kept(
+/// File names are restricted as in [`inspect_first_start`].
+async fn list_conflict_copies(
     Call {
-        console, who, of, ..
-    }: Call<OfModule, Nothing>,
-) -> Result<KeptTrees, HttpFailure> {
+        console,
+        principal,
+        path_params,
+        ..
+    }: Call<ModuleParam, NoParams>,
+) -> Result<ConflictCopyList, HttpFailure> {
     let status: ClusterStatus = console
         .request(Request::Status {
-            module: Some(of.module.clone()),
+            module: Some(path_params.module.clone()),
         })
         .await?;
     let module = status
-        .module(&of.module)
-        .ok_or_else(|| operator::unknown(&console.node, &of.module))?;
+        .module(&path_params.module)
+        .ok_or_else(|| operator::unknown_module(&console.node, &path_params.module))?;
     let mut kept = module.kept.clone();
-    if who.role < Role::Admin {
+    if principal.role < Role::Admin {
         kept.iter_mut().for_each(|tree| tree.renamed_in.clear());
-        return Ok(KeptTrees {
+        return Ok(ConflictCopyList {
             schema: SCHEMA,
             kept,
         });
@@ -831,100 +888,128 @@ async fn kept(
         .filter(|on| on.reachable)
         .map(|on| Some(on.node.clone()))
     {
-        let to = api::ToEngine {
-            module: of.module.clone(),
+        let to = api::EngineRequest {
+            module: path_params.module.clone(),
             node: node.clone(),
             directory: None,
-            request: engine::Request::Kept {},
+            request: engine::Request::ListConflictCopies {},
         };
-        // Of a node that does not answer, what it said last stays.
-        if let Ok(there) = console
-            .request::<api::Forwarded<engine::Kept>>(Request::Engine(to))
+        // If a node does not respond, keep the list from its last status.
+        if let Ok(remote) = console
+            .request::<api::EngineResponse<engine::ConflictCopies>>(Request::Engine(to))
             .await
         {
             kept.retain(|tree| tree.node != node);
-            kept.extend(there.answer.kept.into_iter().map(|tree| engine::KeptTree {
-                node: node.clone(),
-                ..tree
-            }));
+            kept.extend(
+                remote
+                    .answer
+                    .kept
+                    .into_iter()
+                    .map(|tree| engine::ConflictCopyInfo {
+                        node: node.clone(),
+                        ..tree
+                    }),
+            );
         }
     }
-    Ok(KeptTrees {
+    Ok(ConflictCopyList {
         schema: SCHEMA,
         kept,
     })
 }
 
-/// Not in the status for pages, which would be another one at each look.
-async fn lag(Call { console, of, .. }: Call<OfModule, Nothing>) -> Result<Lagging, HttpFailure> {
+/// The lag is not part of the status feed, because it would change the status at every poll.
+async fn lag(
+    Call {
+        console,
+        path_params,
+        ..
+    }: Call<ModuleParam, NoParams>,
+) -> Result<LagResponse, HttpFailure> {
     let ahead = matches!(
-        operator::handle(&console.node, &of.module)?.module.ack,
+        operator::find_module(&console.node, &path_params.module)?
+            .module
+            .ack,
         Ack::Fsync | Ack::Async
     );
     let node = console.node.clone();
     let lag = if ahead {
-        in_turn(&console.lagging, move || {
-            operator::status::lag_of_leader(&node, &of.module)
+        run_with_permit(&console.lag_permits, move || {
+            operator::status::primary_lag(&node, &path_params.module)
         })
         .await?
     } else {
         None
     };
-    Ok(Lagging {
+    Ok(LagResponse {
         schema: SCHEMA,
         ahead,
         lag,
     })
 }
 
-async fn whose(
+async fn find_client_owner(
     Call {
-        console, of, asked, ..
-    }: Call<OfModule, OfClient>,
-) -> Result<api::Owners, HttpFailure> {
+        console,
+        path_params,
+        input,
+        ..
+    }: Call<ModuleParam, ClientParam>,
+) -> Result<api::ClientOwners, HttpFailure> {
     console
         .request(Request::Whose {
-            module: of.module,
-            client: asked.client,
+            module: path_params.module,
+            client: input.client,
         })
         .await
 }
 
-async fn templates(_: Call<Nothing, Nothing>) -> Result<Templates, HttpFailure> {
+async fn templates(_: Call<NoParams, NoParams>) -> Result<Templates, HttpFailure> {
     Ok(Templates {
         schema: SCHEMA,
         templates: crate::templates::templates(),
     })
 }
 
-async fn create(
+async fn create_module(
     Call {
         console,
-        who,
+        principal,
         from,
-        asked: new,
+        input: new,
         ..
-    }: Call<Nothing, NewModule>,
-) -> Result<Checked, HttpFailure> {
-    let made = console.ask(move |node| {
+    }: Call<NoParams, NewModule>,
+) -> Result<ModuleCheckResult, HttpFailure> {
+    let created = console.run_blocking(move |node| {
         if new.dry_run {
-            return operator::create::everywhere(node, new);
+            return operator::create::create_module(node, new);
         }
-        // Also of what fails: the module has no log then. Values may be secrets.
-        tracing::info!(by = who.name, %from, module = ?new.name, template = ?new.template, stop = ?new.stop, "a new module was ordered");
-        let (module, order) = (new.name.clone(), format!("the module from the template {}", new.template));
-        operator::create::everywhere(node, new).inspect(|_| log_order(node, &module, &who, &order, from))
+        // Log here, because a module whose creation fails has no log of its own. The values are
+        // omitted, because they may be secrets.
+        tracing::info!(by = principal.name, %from, module = ?new.name, template = ?new.template, stop = ?new.stop, "module creation requested");
+        let (module, command) = (new.name.clone(), format!("creation of the module from template {}", new.template));
+        operator::create::create_module(node, new).inspect(|_| log_command(node, &module, &principal, &command, from))
     });
-    Ok(made.await??)
+    Ok(created.await??)
 }
 
-fn log_order(node: &Node, module: &str, who: &Who, order: &str, from: IpAddr) {
-    let reason = format!("{} ordered {order}, from {}", who.name, from.to_canonical());
+fn log_command(
+    node: &Node,
+    module: &str,
+    principal: &AuthenticatedUser,
+    command: &str,
+    from: IpAddr,
+) {
+    let reason = format!(
+        "{} requested {command}, from {}",
+        principal.name,
+        from.to_canonical()
+    );
     let (state, consequence) = (String::new(), String::new());
-    node.status_store.event(
+    node.status_store.append_event(
         module,
         LogEvent {
-            kind: Kind::Command,
+            kind: EventKind::Command,
             state,
             reason,
             reason_code: "ordered".into(),
@@ -934,50 +1019,57 @@ fn log_order(node: &Node, module: &str, who: &Who, order: &str, from: IpAddr) {
 }
 
 async fn differences(
-    Call { console, .. }: Call<Nothing, Nothing>,
-) -> Result<api::Differences, HttpFailure> {
+    Call { console, .. }: Call<NoParams, NoParams>,
+) -> Result<api::ConfigDiffResponse, HttpFailure> {
     console.request(Request::ConfigDiff { node: None }).await
 }
 
-/// An order to a module, as the command line gives it; with `dry_run` only what would follow.
-async fn order(
+/// Runs a module command as the command line would. With `dry_run`, only returns the predicted
+/// effects.
+async fn run_command(
     Call {
         console,
-        who,
+        principal,
         from,
-        of,
-        asked,
-    }: Call<ToModule, api::Order>,
-) -> Result<api::Ordered, HttpFailure> {
-    let ToModule { module, verb } = of;
-    // What may lose something is for administrators.
+        path_params,
+        input,
+    }: Call<ModuleCommandParams, api::ModuleCommand>,
+) -> Result<api::CommandResponse, HttpFailure> {
+    let ModuleCommandParams { module, verb } = path_params;
+    // Commands that can lose data require the admin role.
     if verb == Verb::Promote {
-        must_be(&who, Role::Admin)?;
+        require_role(&principal, Role::Admin)?;
     }
-    let order = api::Order {
+    let command = api::ModuleCommand {
         module: module.clone(),
-        ..asked
+        ..input
     };
-    let request: Request = control::parse(json!({ "verb": verb, "args": order }))?;
+    let request: Request = control::parse(json!({ "verb": verb, "args": command }))?;
     let verb = request.verb();
-    let switched = order.on.map_or("", |on| if on { " on" } else { " off" });
-    let answer = console.ask(move |node| {
-        if !order.dry_run {
-            log_order(node, &module, &who, &format!("{verb}{switched}"), from);
+    let switched = command.on.map_or("", |on| if on { " on" } else { " off" });
+    let response = console.run_blocking(move |node| {
+        if !command.dry_run {
+            log_command(
+                node,
+                &module,
+                &principal,
+                &format!("{verb}{switched}"),
+                from,
+            );
         }
-        operator::answer(node, request)
+        operator::dispatch(node, request)
     });
-    typed(answer.await??)
+    decode_response(response.await??)
 }
 
-async fn users(Call { console, .. }: Call<Nothing, Nothing>) -> Result<UserList, HttpFailure> {
+async fn users(Call { console, .. }: Call<NoParams, NoParams>) -> Result<UserList, HttpFailure> {
     let users = console
         .node
         .console
         .users()
         .user
         .into_iter()
-        .map(|user| Who {
+        .map(|user| AuthenticatedUser {
             name: user.name,
             role: user.role,
         })
@@ -991,16 +1083,16 @@ async fn users(Call { console, .. }: Call<Nothing, Nothing>) -> Result<UserList,
 async fn set_user(
     Call {
         console,
-        who,
-        asked: new,
+        principal,
+        input: new,
         ..
-    }: Call<Nothing, NewUser>,
+    }: Call<NoParams, NewUser>,
 ) -> Result<UsersChanged, HttpFailure> {
-    change_users(&console, &who, move |users| {
+    change_users(&console, &principal, move |users| {
         users.set(
             &new.name,
             new.role,
-            new.password.as_deref().filter(|word| !word.is_empty()),
+            new.password.as_deref().filter(|secret| !secret.is_empty()),
         )
     })
     .await
@@ -1008,25 +1100,29 @@ async fn set_user(
 
 async fn remove_user(
     Call {
-        console, who, of, ..
-    }: Call<OfUser, Nothing>,
+        console,
+        principal,
+        path_params,
+        ..
+    }: Call<UserParam, NoParams>,
 ) -> Result<UsersChanged, HttpFailure> {
-    change_users(&console, &who, move |users| {
-        users.user.retain(|user| user.name != of.name);
+    change_users(&console, &principal, move |users| {
+        users.user.retain(|user| user.name != path_params.name);
         Ok(())
     })
     .await
 }
 
-/// On this node first, then on the others; who could not be told is told when it is back.
+/// Changes the users on this node and then on the others. An unreachable node is updated when it
+/// returns.
 async fn change_users(
     console: &Arc<Console>,
-    who: &Who,
+    principal: &AuthenticatedUser,
     change: impl FnOnce(&mut Users) -> Result<(), String> + Send + 'static,
 ) -> Result<UsersChanged, HttpFailure> {
-    let by = who.name.clone();
-    let changed = console.ask(move |node| {
-        let users = node.console.change(&node.config, change)?;
+    let by = principal.name.clone();
+    let changed = console.run_blocking(move |node| {
+        let users = node.console.update_users(&node.config, change)?;
         let names: Vec<String> = users
             .user
             .iter()
@@ -1038,14 +1134,14 @@ async fn change_users(
             ?names,
             "the console's users were changed"
         );
-        Ok(operator::tell_users(node))
+        Ok(operator::push_users(node))
     });
-    let unreachable = changed.await?.map_err(|why: String| {
+    let unreachable = changed.await?.map_err(|reason: String| {
         Failure::new(
             FailureKind::Usage,
             "cannot change the users",
-            why,
-            "correct that",
+            reason,
+            "correct the input",
         )
     })?;
     Ok(UsersChanged {
@@ -1054,79 +1150,87 @@ async fn change_users(
     })
 }
 
-async fn test_notices(
-    Call { console, .. }: Call<Nothing, Nothing>,
-) -> Result<Noticed, HttpFailure> {
-    let told = console
-        .ask(|node| crate::notify::test(&node.cluster.notify, &node.cluster.name, node.name()))
+async fn test_notifications(
+    Call { console, .. }: Call<NoParams, NoParams>,
+) -> Result<NotifyTestResponse, HttpFailure> {
+    let results = console
+        .run_blocking(|node| {
+            crate::notify::send_test(&node.cluster.notify, &node.cluster.name, node.name())
+        })
         .await?;
-    let told = told
+    let results = results
         .into_iter()
-        .map(|(who, outcome)| Told {
-            who: who.into(),
+        .map(|(principal, outcome)| ChannelResult {
+            channel: principal.into(),
             error: outcome.err(),
         })
         .collect();
-    Ok(Noticed {
+    Ok(NotifyTestResponse {
         schema: SCHEMA,
-        told,
+        results,
     })
 }
 
-/// What a helper needs to see, without anything secret.
-async fn support(Call { console, .. }: Call<Nothing, Nothing>) -> Result<Support, HttpFailure> {
-    let nodes = console.ask(|node| {
+/// Collects the support bundles, which contain no secrets.
+async fn support(
+    Call { console, .. }: Call<NoParams, NoParams>,
+) -> Result<SupportResponse, HttpFailure> {
+    let nodes = console.run_blocking(|node| {
         let one = |member: &crate::config::NodeConfig| {
-            operator::answer(
+            operator::dispatch(
                 node,
                 Request::Support {
                     node: Some(member.name.clone()),
                 },
             )
         };
-        let told = node
+        let results = node
             .cluster
             .nodes
             .iter()
             .filter_map(|member| one(member).ok());
-        told.filter_map(|bundle| serde_json::from_value(bundle).ok())
+        results
+            .filter_map(|bundle| serde_json::from_value(bundle).ok())
             .collect()
     });
-    Ok(Support {
+    Ok(SupportResponse {
         schema: SCHEMA,
         nodes: nodes.await?,
     })
 }
 
-/// Used by the feed: a status without what moves while nothing changes, and what is never shown.
-fn still(mut status: status::ClusterStatus) -> status::ClusterStatus {
-    operator::status::steady(&mut status.nodes);
+/// Removes the fields that the page never shows and those that change continuously, so that the
+/// feed reports only real changes.
+fn strip_volatile_fields(mut status: status::ClusterStatus) -> status::ClusterStatus {
+    operator::status::clear_jitter(&mut status.nodes);
     status
         .modules
         .iter_mut()
         .flat_map(|module| &mut module.nodes)
-        .for_each(|on| on.alike.clear());
+        .for_each(|on| on.drift_digests.clear());
     status
 }
 
-/// Between looks while somebody has a page open.
-const LOOK: Duration = Duration::from_secs(1);
+/// The interval between status checks while a page is open.
+const FEED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The newest status for all open pages: made when something has changed while somebody looks, however many do.
-struct Feed {
-    newest: watch::Sender<Newest>,
+/// The latest status, shared by all open pages. It is rebuilt only on a change and while at least
+/// one page is open.
+struct StatusFeed {
+    newest: watch::Sender<StatusUpdate>,
     wanted: Notify,
 }
 
-impl Default for Feed {
-    fn default() -> Feed {
-        // Greater than what a page had from the daemon before this one, and unlike what it had from another node at a virtual address.
+impl Default for StatusFeed {
+    fn default() -> StatusFeed {
+        // Start from the current time, so that the number exceeds those of the previous daemon and
+        // differs from those of another node at a virtual address.
         let began = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()
             .as_micros() as u64;
-        Feed {
-            newest: watch::Sender::new(Newest {
+        StatusFeed {
+            newest: watch::Sender::new(StatusUpdate {
                 number: began,
                 status: None,
             }),
@@ -1135,55 +1239,59 @@ impl Default for Feed {
     }
 }
 
-impl Feed {
-    /// As soon as there is one beyond `number`, at the latest after `patience`.
-    pub async fn after(&self, number: u64, patience: Duration) -> Newest {
+impl StatusFeed {
+    /// Returns a status whose number differs from `number`, or an empty update after `timeout`.
+    pub async fn wait_for_update(&self, number: u64, timeout: Duration) -> StatusUpdate {
         let mut seen = self.newest.subscribe();
         self.wanted.notify_one();
-        let news = seen.wait_for(|newest| newest.number != number && newest.status.is_some());
-        let news = tokio::time::timeout(patience, news)
+        let update = seen.wait_for(|newest| newest.number != number && newest.status.is_some());
+        let update = tokio::time::timeout(timeout, update)
             .await
             .ok()
-            .and_then(|news| news.ok().map(|news| news.clone()));
-        news.unwrap_or(Newest {
+            .and_then(|update| update.ok().map(|update| update.clone()));
+        update.unwrap_or(StatusUpdate {
             number,
             status: None,
         })
     }
 
-    /// For ever: looks while somebody waits.
-    pub async fn keep(&self, node: &Arc<Node>) {
-        // They outlast the moment between two questions of a page, which would get everything again after it.
+    /// Runs forever, polling the status while any page is waiting.
+    pub async fn run(&self, node: &Arc<Node>) {
+        // Keep these across the gap between two polls of a page, which would otherwise receive the
+        // full status again.
         let (mut sources, mut last) = (None, self.newest.borrow().clone());
         loop {
             self.wanted.notified().await;
             while self.newest.receiver_count() > 0 {
                 let (node, before) = (node.clone(), sources.take());
-                let look = move || {
-                    // Before the status: what changes meanwhile is found by the next look.
-                    let now = Some(operator::status::sources(&node));
+                let check = move || {
+                    // Read these before the status, so that a concurrent change is found by the
+                    // next check.
+                    let now = Some(operator::status::fingerprint(&node));
                     (
-                        (now != before).then(|| still(operator::status::brief(&node))),
+                        (now != before)
+                            .then(|| strip_volatile_fields(operator::status::cached_status(&node))),
                         now,
                     )
                 };
-                let Ok((made, now)) = tokio::task::spawn_blocking(look).await else {
+                let Ok((fresh, now)) = tokio::task::spawn_blocking(check).await else {
                     break;
                 };
                 sources = now;
-                if let Some(made) = made.filter(|made| last.status.as_deref() != Some(made)) {
-                    last = Newest {
+                if let Some(fresh) = fresh.filter(|fresh| last.status.as_deref() != Some(fresh)) {
+                    last = StatusUpdate {
                         number: last.number + 1,
-                        status: Some(Arc::new(made)),
+                        status: Some(Arc::new(fresh)),
                     };
                 }
                 self.newest.send_if_modified(|newest| {
                     let before = std::mem::replace(newest, last.clone());
                     before.number != last.number || before.status.is_none()
                 });
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(FEED_INTERVAL).await;
             }
-            // Nobody looks: what there is gets old, and whoever comes next waits for another look.
+            // No page is waiting, so the status will become stale. The next page must wait for a
+            // fresh one.
             self.newest.send_modify(|newest| newest.status = None);
         }
     }

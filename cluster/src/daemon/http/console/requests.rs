@@ -1,16 +1,18 @@
-//! Requests of the console, each declared once: how it is called, who may, what comes in and what goes out. The routes and their OpenAPI
-//! description are both made from that.
+//! Declares each console request once, with its method, path, required role, input and output. Both
+//! the routes and the OpenAPI description are generated from these declarations.
 
-use super::{Console, HttpFailure, HttpResult, must_be, nothing_there, parse, refuse, say};
-use crate::api::console::Refused;
-use crate::login::{Role, Who};
+use super::{
+    Console, HttpFailure, HttpResult, json_response, not_found, parse_body, refuse, require_role,
+};
+use crate::api::console::ErrorResponse;
+use crate::login::{AuthenticatedUser, Role};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{ConnectInfo, FromRequest, Path, Query, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::routing::{MethodFilter, on};
-use fsrepl::places::PortSlots;
+use fsrepl::connection_limiter::PortSlots;
 use fsrepl::report::{Failure, FailureKind};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -21,92 +23,98 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// A request that may be answered.
+/// An authorised request.
 pub struct Call<P, T, S = Console> {
     pub console: Arc<S>,
-    /// Without a name where it takes no login.
-    pub who: Who,
+    /// The authenticated user. The name is empty on routes that need no login.
+    pub principal: AuthenticatedUser,
     pub from: IpAddr,
-    /// Out of the path.
-    pub of: P,
-    /// The query of a GET, the body of a POST.
-    pub asked: T,
+    /// The path parameters.
+    pub path_params: P,
+    /// The query of a GET request, or the body of a POST request.
+    pub input: T,
 }
 
-/// Who answers requests.
-pub trait Admits: Send + Sync + 'static {
-    /// Whose session that is.
-    fn who(&self, session: &str) -> Option<Who>;
-    fn places(&self) -> &Arc<PortSlots>;
+/// The server state that authenticates requests.
+pub trait SessionAuth: Send + Sync + 'static {
+    /// Returns the user of a session token, or `None` if the token is invalid.
+    fn authenticate(&self, session: &str) -> Option<AuthenticatedUser>;
+    fn slots(&self) -> &Arc<PortSlots>;
 
-    /// Who sends this, if he has that role. Nobody who has not logged in learns anything.
-    fn admit(&self, headers: &HeaderMap, from: IpAddr, role: Role) -> Result<Who, HttpFailure> {
+    /// Returns the request's user if that user has at least `role`. An unauthenticated client
+    /// learns nothing else.
+    fn authorize(
+        &self,
+        headers: &HeaderMap,
+        from: IpAddr,
+        role: Role,
+    ) -> Result<AuthenticatedUser, HttpFailure> {
         let session = headers
             .get(header::AUTHORIZATION)
             .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-        let who = session.and_then(|session| self.who(session));
-        let cure = "log in; `understudy console` as root makes a link";
-        let who = who.ok_or_else(|| {
+        let principal = session.and_then(|session| self.authenticate(session));
+        let hint = "log in; running `understudy console` as root creates a login link";
+        let principal = principal.ok_or_else(|| {
             refuse(
                 StatusCode::UNAUTHORIZED,
-                "cannot answer",
-                "nobody is logged in",
-                cure,
+                "cannot handle the request",
+                "authentication is required",
+                hint,
             )
         })?;
-        self.places().know([from]);
-        must_be(&who, role)?;
-        Ok(who)
+        self.slots().trust([from]);
+        require_role(&principal, role)?;
+        Ok(principal)
     }
 }
 
-/// All of them.
-pub struct Requests<S = Console> {
+/// A set of routes and their OpenAPI description.
+pub struct ApiRouter<S = Console> {
     pub routes: Router<Arc<S>>,
     paths: BTreeMap<&'static str, Map<String, Value>>,
-    /// Types as they are read, and as they are written.
-    read: SchemaGenerator,
-    written: SchemaGenerator,
+    /// The schema generators for request and response types.
+    input_schemas: SchemaGenerator,
+    output_schemas: SchemaGenerator,
 }
 
-impl<S: Admits> Default for Requests<S> {
+impl<S: SessionAuth> Default for ApiRouter<S> {
     fn default() -> Self {
         let settings = || {
             SchemaSettings::draft2020_12()
                 .with(|settings| settings.definitions_path = "/components/schemas".into())
         };
-        let (read, written) = (
+        let (input_schemas, output_schemas) = (
             settings().for_deserialize().into_generator(),
             settings().for_serialize().into_generator(),
         );
-        Requests {
+        ApiRouter {
             routes: Router::new(),
             paths: BTreeMap::new(),
-            read,
-            written,
+            input_schemas,
+            output_schemas,
         }
     }
 }
 
-impl<S: Admits> Requests<S> {
-    /// Goes on with the same description, for requests that another one answers.
-    pub fn of_another<O: Admits>(self) -> Requests<O> {
-        Requests {
+impl<S: SessionAuth> ApiRouter<S> {
+    /// Continues the same description with an empty router, for routes that another server handles.
+    pub fn for_other_server<O: SessionAuth>(self) -> ApiRouter<O> {
+        ApiRouter {
             routes: Router::new(),
             paths: self.paths,
-            read: self.read,
-            written: self.written,
+            input_schemas: self.input_schemas,
+            output_schemas: self.output_schemas,
         }
     }
 
-    /// One more. `role` is the least that it takes; none: no login.
-    pub fn with<P, T, A, F>(
+    /// Adds a route. `role` is the minimum role, or `None` if no login is needed.
+    pub fn route<P, T, A, F>(
         mut self,
         method: &Method,
         path: &'static str,
         role: Option<Role>,
-        about: &str,
-        answer: impl Fn(Call<P, T, S>) -> F + Clone + Send + Sync + 'static,
+        summary: &str,
+        handle: impl Fn(Call<P, T, S>) -> F + Clone + Send + Sync + 'static,
     ) -> Self
     where
         P: DeserializeOwned + JsonSchema + Send + 'static,
@@ -114,53 +122,56 @@ impl<S: Admits> Requests<S> {
         A: Serialize + JsonSchema,
         F: Future<Output = Result<A, HttpFailure>> + Send + 'static,
     {
-        let known = Arc::new(self.describe::<P, T, A>(method, path, role, about));
+        let known_fields = Arc::new(self.describe::<P, T, A>(method, path, role, summary));
         let handler = async move |State(console): State<Arc<S>>,
                                   ConnectInfo(from): ConnectInfo<SocketAddr>,
-                                  of: Result<Path<P>, PathRejection>,
+                                  path_params: Result<Path<P>, PathRejection>,
                                   request: Request|
                     -> HttpResult {
             let from = from.ip();
-            // First of all: nobody who has not logged in learns anything, or has his words read.
-            let who = match role {
-                Some(role) => console.admit(request.headers(), from, role)?,
-                None => Who {
+            // Authenticate first, so that an unauthenticated client learns nothing and its input is
+            // never parsed.
+            let principal = match role {
+                Some(role) => console.authorize(request.headers(), from, role)?,
+                None => AuthenticatedUser {
                     name: String::new(),
                     role: Role::Viewer,
                 },
             };
-            let Path(of) = of.map_err(|_| nothing_there())?;
-            let asked = asked(request, &known).await?;
-            say(&answer(Call {
-                console,
-                who,
-                from,
-                of,
-                asked,
-            })
-            .await?)
+            let Path(path_params) = path_params.map_err(|_| not_found())?;
+            let input = parse_input(request, &known_fields).await?;
+            json_response(
+                &handle(Call {
+                    console,
+                    principal,
+                    from,
+                    path_params,
+                    input,
+                })
+                .await?,
+            )
         };
-        let filter = MethodFilter::try_from(method.clone()).expect("one of HTTP's own methods");
+        let filter = MethodFilter::try_from(method.clone()).expect("a standard HTTP method");
         self.routes = self.routes.route(path, on(filter, handler));
         self
     }
 
-    /// The fields that are known of what is asked.
+    /// Adds a route to the OpenAPI description and returns the names of its input fields.
     fn describe<P, T, A>(
         &mut self,
         method: &Method,
         path: &'static str,
         role: Option<Role>,
-        about: &str,
+        summary: &str,
     ) -> BTreeSet<String>
     where
         P: JsonSchema,
         T: JsonSchema,
         A: JsonSchema,
     {
-        let mut parameters = parameters(&P::json_schema(&mut self.read), "path");
-        let mut asked = T::json_schema(&mut self.read);
-        let known = fields(&asked).map(|(name, _)| name.clone()).collect();
+        let mut parameters = parameters(&P::json_schema(&mut self.input_schemas), "path");
+        let mut input = T::json_schema(&mut self.input_schemas);
+        let known_fields = fields(&input).map(|(name, _)| name.clone()).collect();
         let (verb, name) = (
             method.as_str().to_lowercase(),
             path.trim_start_matches("/api/v1/")
@@ -168,104 +179,102 @@ impl<S: Admits> Requests<S> {
                 .replace('/', "-"),
         );
         let mut operation = json!({
-            "summary": about,
+            "summary": summary,
             "operationId": format!("{verb}-{name}"),
             "responses": {
-                "200": { "description": "The answer.", "content": { "application/json": { "schema": self.written.subschema_for::<A>() } } },
+                "200": { "description": "Success.", "content": { "application/json": { "schema": self.output_schemas.subschema_for::<A>() } } },
                 "default": { "$ref": "#/components/responses/Refused" },
             },
         });
         if *method == Method::POST {
-            asked.insert("additionalProperties".into(), false.into());
+            input.insert("additionalProperties".into(), false.into());
             operation["requestBody"] =
-                json!({ "content": { "application/json": { "schema": asked } } });
+                json!({ "content": { "application/json": { "schema": input } } });
         } else {
-            parameters.extend(self::parameters(&asked, "query"));
+            parameters.extend(self::parameters(&input, "query"));
         }
         operation["parameters"] = parameters.into();
         if let Some(role) = role {
             operation["description"] = format!(
-                "Takes the role {}.",
+                "Requires the role {}.",
                 json!(role).as_str().unwrap_or_default()
             )
             .into();
             operation["security"] = json!([{ "login": [] }]);
         }
         self.paths.entry(path).or_default().insert(verb, operation);
-        known
+        known_fields
     }
 
-    /// All of them as OpenAPI 3.1.
+    /// Returns the OpenAPI 3.1 description of all routes.
     pub fn description(&mut self) -> Value {
-        let refused = self.written.subschema_for::<Refused>();
-        let mut schemas = self.read.take_definitions(true);
-        schemas.extend(self.written.take_definitions(true));
-        let about = "Every node answers for the whole cluster. Fields only come to what there is: pass over those that you do not know.";
+        let refused = self.output_schemas.subschema_for::<ErrorResponse>();
+        let mut schemas = self.input_schemas.take_definitions(true);
+        schemas.extend(self.output_schemas.take_definitions(true));
+        let summary = "Every node serves the API for the whole cluster. Later versions only add fields, so ignore those that you do not know.";
         let description = json!({
             "openapi": "3.1.0",
-            "info": { "title": "understudy", "version": "1", "description": about },
+            "info": { "title": "understudy", "version": "1", "description": summary },
             "servers": [{ "url": "https://{node}:7482", "variables": { "node": { "default": "localhost" } } }],
             "paths": self.paths,
             "components": {
                 "schemas": schemas,
                 "responses": { "Refused": {
-                    "description": "400: not understood, or of something that there is not. 401: no login. 403: it takes another role. \
-                                    404: there is nothing of that name. 405: by another method. 409: refused as things are. 413: too long. \
-                                    429: too many wrong words. 500: failed. 502: a node is not reached. 503: busy. 504: too late.",
+                    "description": "400: invalid request or unknown object. 401: not logged in. 403: insufficient role. 404: unknown resource. 405: method not allowed. 409: refused in the current state. 413: request too large. 429: too many failed logins. 500: failed. 502: a node is unreachable. 503: busy. 504: timed out.",
                     "content": { "application/json": { "schema": refused } },
                 } },
-                "securitySchemes": { "login": { "type": "http", "scheme": "bearer", "description": "The `token` that a login answers." } },
+                "securitySchemes": { "login": { "type": "http", "scheme": "bearer", "description": "The `token` returned by a login." } },
             },
         });
-        // Links between the types' own texts lead nowhere here.
+        // Remove rustdoc links, which do not work in this document.
         let text = description
             .to_string()
             .replace("[`", "`")
             .replace("`]", "`");
-        serde_json::from_str(&text).expect("no backtick stands outside of a text")
+        serde_json::from_str(&text).expect("backticks occur only inside strings")
     }
 }
 
-/// What is asked, apart from the path.
-async fn asked<T: DeserializeOwned>(
+/// Parses the query or body of a request.
+async fn parse_input<T: DeserializeOwned>(
     request: Request,
-    known: &BTreeSet<String>,
+    known_fields: &BTreeSet<String>,
 ) -> Result<T, HttpFailure> {
     if request.method() != Method::POST {
-        let Query(asked) = Query::try_from_uri(request.uri()).map_err(|why| {
+        let Query(input) = Query::try_from_uri(request.uri()).map_err(|cause| {
             Failure::new(
                 FailureKind::Usage,
-                "cannot understand the request",
-                why.body_text(),
+                "invalid request",
+                cause.body_text(),
                 "see docs/console.md",
             )
         })?;
-        return Ok(asked);
+        return Ok(input);
     }
     let body = Bytes::from_request(request, &()).await;
-    let body = body.map_err(|why| {
+    let body = body.map_err(|cause| {
         refuse(
-            why.status(),
+            cause.status(),
             "cannot read the request",
-            why.body_text(),
-            "send less",
+            cause.body_text(),
+            "send a smaller request",
         )
     })?;
-    // Whoever writes `dryrun` does not want it done.
-    if let Some(strange) = parse::<Map<String, Value>>(&body)?
+    // Reject unknown fields, so that a misspelt `dryrun` does not execute the command.
+    if let Some(unknown) = parse_body::<Map<String, Value>>(&body)?
         .keys()
-        .find(|name| !known.contains(*name))
+        .find(|name| !known_fields.contains(*name))
     {
-        let why = format!("there is no field `{strange}` here");
+        let cause = format!("unknown field `{unknown}`");
         return Err(Failure::new(
             FailureKind::Usage,
-            "cannot understand the request",
-            why,
+            "invalid request",
+            cause,
             "see docs/console.md; nothing was done",
         )
         .into());
     }
-    parse(&body)
+    parse_body(&body)
 }
 
 fn fields(schema: &schemars::Schema) -> impl Iterator<Item = (&String, &Value)> {
@@ -276,18 +285,18 @@ fn fields(schema: &schemars::Schema) -> impl Iterator<Item = (&String, &Value)> 
         .flatten()
 }
 
-/// The fields of a type as parameters.
-fn parameters(schema: &schemars::Schema, place: &str) -> Vec<Value> {
-    let one = |(name, schema): (&String, &Value)| json!({ "name": name, "in": place, "required": place == "path", "schema": schema });
+/// Converts the fields of a schema to OpenAPI parameters.
+fn parameters(schema: &schemars::Schema, location: &str) -> Vec<Value> {
+    let one = |(name, schema): (&String, &Value)| json!({ "name": name, "in": location, "required": location == "path", "schema": schema });
     fields(schema).map(one).collect()
 }
 
-/// There is something of that name, but not by this method.
+/// The response for an existing path that was requested with the wrong method.
 pub async fn unknown_method() -> HttpFailure {
     refuse(
         StatusCode::METHOD_NOT_ALLOWED,
-        "cannot answer",
-        "this is not asked by that method",
+        "cannot handle the request",
+        "the method is not allowed for this resource",
         "see docs/console.md",
     )
 }
@@ -297,7 +306,7 @@ mod tests {
     #[test]
     fn openapi_document_is_current() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/openapi.json");
-        let current = super::super::description();
+        let current = super::super::openapi_description();
         if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
             std::fs::write(path, serde_json::to_string_pretty(&current).unwrap() + "\n").unwrap();
         }
@@ -305,7 +314,7 @@ mod tests {
         let written = serde_json::from_str(&written).unwrap_or(serde_json::Value::Null);
         assert!(
             written == current,
-            "docs/openapi.json is not what the console answers: UNDERSTUDY_BLESS=1 writes it"
+            "docs/openapi.json is out of date: regenerate it with UNDERSTUDY_BLESS=1"
         );
     }
 }

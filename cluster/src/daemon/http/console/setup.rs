@@ -1,23 +1,25 @@
-//! The console of a server that has no cluster yet. `understudy console` serves it itself, to the one browser that has its link, with a key
-//! and a certificate that end with it; then it gives the port to the daemon. Why so: docs/adr/0054.
+//! The setup console for a server that has no cluster yet.
+//!
+//! `understudy console` serves it directly, to the one browser that has its link, using a temporary
+//! key and certificate. It then releases the port to the daemon. See docs/adr/0054.
 
-use super::super::{Gate, limits, server};
-use super::requests::{Admits, Call, Requests};
-use super::{HttpFailure, certificate, in_turn, let_in, with_page};
-use crate::api::console::{Credentials, LoggedIn, Me, Nothing, Started};
-use crate::api::setup::{Invitation, Invite, Join, NewCluster, Progress, Step};
+use super::super::{LimitingAcceptor, limits, server};
+use super::requests::{ApiRouter, Call, SessionAuth};
+use super::{HttpFailure, certificate, run_with_permit, start_session, with_page};
+use crate::api::console::{Credentials, CurrentUser, LoginResponse, NoParams, SetupComplete};
+use crate::api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
 use crate::api::{ConsoleLink, SCHEMA};
 use crate::config::{self, Ports};
 use crate::invite::guest::{self, JoinOptions, Joined};
-use crate::invite::host::{Host, InvitationNews};
+use crate::invite::host::{Host, InvitationEvent};
 use crate::invite::{self, InvitedAs};
-use crate::login::{self, Login, Role, Users, Who};
-use crate::net::Keys;
+use crate::login::{self, AuthenticatedUser, Authenticator, Role, Users};
+use crate::net::SharedKeys;
 use axum::http::Method;
 use axum_server::tls_rustls::RustlsAcceptor;
 use crossbeam::channel::{Sender, bounded};
-use fsrepl::node::options::Outcome;
-use fsrepl::places::PortSlots;
+use fsrepl::connection_limiter::PortSlots;
+use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use fsrepl::wire::{KeyRing, keys::Key};
 use parking_lot::Mutex;
@@ -27,47 +29,48 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, oneshot};
 
-/// Between looks at the invitation.
-const LOOK: Duration = Duration::from_millis(100);
-const WHAT: &str = "cannot set this server up";
+/// The interval at which the invitation is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const FAILED_OPERATION: &str = "cannot set up this server";
 
-/// `understudy init`.
-type Init = Box<dyn Fn(NewCluster) -> Outcome + Send + Sync>;
+/// The callback that performs `understudy init`.
+type Init = Box<dyn Fn(NewCluster) -> EngineResult + Send + Sync>;
 
-pub(super) struct SetUp {
+pub(super) struct SetupConsole {
     config: PathBuf,
     run: PathBuf,
     init: Init,
-    keys: Keys,
-    login: Login,
+    keys: SharedKeys,
+    login: Authenticator,
     began: Instant,
-    places: Arc<PortSlots>,
-    turns: Arc<Semaphore>,
+    slots: Arc<PortSlots>,
+    permits: Arc<Semaphore>,
     state: Mutex<State>,
-    start: Sender<oneshot::Sender<Result<Started, Failure>>>,
+    start: Sender<oneshot::Sender<Result<SetupComplete, Failure>>>,
 }
 
 struct State {
-    shown: Progress,
+    progress_report: SetupProgress,
     inviting: Option<(Host, Instant)>,
     joined: Option<Joined>,
 }
 
-fn failed(why: impl std::fmt::Display) -> Failure {
-    let cure = "name an address of this machine with --address, and see that no other `understudy console` runs";
-    Failure::new(FailureKind::Failed, WHAT, why.to_string(), cure)
+fn failed(err: impl std::fmt::Display) -> Failure {
+    let hint = "specify an address of this machine with --address, and make sure that no other `understudy console` is running";
+    Failure::new(FailureKind::Failed, FAILED_OPERATION, err.to_string(), hint)
 }
 
-fn unfit(why: impl Into<String>) -> Failure {
+fn invalid_input(reason: impl Into<String>) -> Failure {
     Failure::new(
         FailureKind::Usage,
-        WHAT,
-        why,
-        "correct that; nothing was changed",
+        FAILED_OPERATION,
+        reason,
+        "correct the input; nothing was changed",
     )
 }
 
-/// Where the set-up of this configuration begins, or goes on after it was broken off. None: there is nothing to set up.
+/// Returns the step at which the setup of this configuration starts or resumes, or `None` if there
+/// is nothing to set up.
 pub fn next_step(config: &Path) -> Option<Step> {
     if !config.join(config::load::CLUSTER_FILE).try_exists().ok()? {
         return Some(Step::Server);
@@ -75,285 +78,308 @@ pub fn next_step(config: &Path) -> Option<Step> {
     config::load::module_names(config)
         .ok()
         .filter(Vec::is_empty)?;
-    let alone = config::load_cluster(config)
+    let single_node = config::load_cluster(config)
         .ok()
         .filter(|cluster| cluster.nodes.len() == 1 && cluster.ports.console != 0)?;
-    Some(if alone.quorum.is_some() {
+    Some(if single_node.quorum.is_some() {
         Step::Other
     } else {
         Step::Witness
     })
 }
 
-/// Serves it from `step` on, until the browser has been told what came of `start`, which finds all ports free.
+/// Serves the setup from `step` until the browser has received the result of `start`. All ports are
+/// free when `start` is called.
 ///
 /// # Errors
-/// The port cannot be had, the time is over, or those of `start`.
+/// Fails if the port cannot be bound, if the setup times out, or if `start` fails.
 pub fn serve(
     (config, run): (&Path, &Path),
     address: IpAddr,
     step: Step,
-    tell: impl FnOnce(&ConsoleLink),
+    on_link: impl FnOnce(&ConsoleLink),
     init: Init,
-    start: impl FnOnce(Option<Joined>) -> Result<Started, Failure>,
-) -> Result<Started, Failure> {
-    let keys: Keys = KeyRing::new(vec![Key::generate().map_err(failed)?])
-        .expect("one key is a ring")
+    start: impl FnOnce(Option<Joined>) -> Result<SetupComplete, Failure>,
+) -> Result<SetupComplete, Failure> {
+    let keys: SharedKeys = KeyRing::new(vec![Key::generate().map_err(failed)?])
+        .expect("a ring of one key is valid")
         .into();
-    let certificate = certificate::make(
+    let certificate = certificate::issue(
         &keys,
         "set-up",
         &[],
-        &invite::this_machine(1),
+        &invite::local_node_name(1),
         &[address.to_string()],
         SystemTime::now(),
     )
     .map_err(failed)?;
     let address = SocketAddr::new(address, Ports::default().console);
-    let listener = TcpListener::bind(address).map_err(|why| failed(format!("{address}: {why}")))?;
-    let (asking, asked) = bounded(1);
-    let console = Arc::new(SetUp {
+    let listener = TcpListener::bind(address).map_err(|err| failed(format!("{address}: {err}")))?;
+    let (start_sender, input) = bounded(1);
+    let console = Arc::new(SetupConsole {
         config: config.to_owned(),
         run: run.to_owned(),
         init,
         keys,
-        login: Login::default(),
+        login: Authenticator::default(),
         began: Instant::now(),
-        places: PortSlots::new(limits::CONSOLE, limits::CONSOLE_EACH),
-        turns: Arc::new(Semaphore::new(1)),
+        slots: PortSlots::new(limits::CONSOLE_CONNECTIONS, limits::CONSOLE_PER_CLIENT),
+        permits: Arc::new(Semaphore::new(1)),
         state: Mutex::new(State {
-            shown: Progress {
+            progress_report: SetupProgress {
                 schema: SCHEMA,
                 step,
-                ..Progress::default()
+                ..SetupProgress::default()
             },
             inviting: None,
             joined: None,
         }),
-        start: asking,
+        start: start_sender,
     });
-    let runtime = super::super::runtime().map_err(failed)?;
+    let runtime = super::super::build_runtime().map_err(failed)?;
     let _entered = runtime.enter();
-    // These two are described with the daemon's.
-    let entry = Requests::default()
-        .with(&Method::POST, "/api/v1/login", None, "", log_in)
-        .with(&Method::GET, "/api/v1/me", Some(Role::Admin), "", me);
-    let service = with_page(requests(entry).routes, console.clone())
+    // These two routes are described as part of the daemon's API.
+    let entry = ApiRouter::default()
+        .route(&Method::POST, "/api/v1/login", None, "", log_in)
+        .route(
+            &Method::GET,
+            "/api/v1/me",
+            Some(Role::Admin),
+            "",
+            current_user,
+        );
+    let service = with_page(api_routes(entry).routes, console.clone())
         .into_make_service_with_connect_info::<SocketAddr>();
-    let tls = RustlsAcceptor::new(certificate.shared().map_err(failed)?)
-        .handshake_timeout(limits::HANDSHAKE);
-    let gate = Gate {
-        places: console.places.clone(),
-        by_answer: false,
+    let tls = RustlsAcceptor::new(certificate.reloadable_config().map_err(failed)?)
+        .handshake_timeout(limits::HANDSHAKE_TIMEOUT);
+    let gate = LimitingAcceptor {
+        slots: console.slots.clone(),
+        trust_on_response: false,
     };
     let listening = runtime.spawn(
         server(listener, tls.acceptor(gate))
             .map_err(failed)?
             .serve(service),
     );
-    let url = format!("https://{address}/#{}", console.login.link(Duration::ZERO));
-    tell(&ConsoleLink {
+    let url = format!(
+        "https://{address}/#{}",
+        console.login.create_link_token(Duration::ZERO)
+    );
+    on_link(&ConsoleLink {
         schema: SCHEMA,
         url,
         fingerprint: certificate.fingerprint(),
         authority: String::new(),
     });
     let browser = loop {
-        if let Ok(browser) = asked.recv_timeout(LOOK) {
+        if let Ok(browser) = input.recv_timeout(POLL_INTERVAL) {
             break browser;
         }
-        if console.began.elapsed() > limits::SET_UP {
-            let cure = "say `understudy console` again; if the other server has joined already, `systemctl enable --now understudy` before";
+        if console.began.elapsed() > limits::SETUP_TIMEOUT {
+            let hint = "run `understudy console` again; if the other server has already joined, run `systemctl enable --now understudy` first";
             return Err(Failure::new(
                 FailureKind::TimedOut,
-                WHAT,
-                "it was not finished within an hour",
-                cure,
+                FAILED_OPERATION,
+                "the setup was not completed within one hour",
+                hint,
             ));
         }
-        console.state.lock().look();
+        console.state.lock().poll_invitation();
     };
-    // Connections stay: the browser learns the next certificate's fingerprint on one that it trusts.
+    // Existing connections stay open, so the browser learns the next certificate's fingerprint over
+    // a connection that it trusts.
     listening.abort();
     let _ = runtime.block_on(listening);
     let started = start(console.state.lock().joined.take());
     let _ = browser.send(started.clone());
-    // Each has its end: `limits::LIFE`.
-    while console.places.open() > 0 {
-        std::thread::sleep(LOOK);
+    // Every connection ends within `limits::CONNECTION_LIFETIME`.
+    while console.slots.open() > 0 {
+        std::thread::sleep(POLL_INTERVAL);
     }
     started
 }
 
 impl State {
-    /// Takes in what has happened to the invitation, and ends it in time, whether or not a page asks.
-    fn look(&mut self) {
+    /// Processes the invitation's events and expires it on time, whether or not a page is polling.
+    fn poll_invitation(&mut self) {
         let Some((host, since)) = &self.inviting else {
             return;
         };
-        let shown = &mut self.shown;
-        let outcome = host.wait(Duration::ZERO, |news: &InvitationNews| {
-            shown.trouble = news.trouble().map(|(_, _, text)| text)
+        let progress_report = &mut self.progress_report;
+        let outcome = host.wait(Duration::ZERO, |event: &InvitationEvent| {
+            progress_report.trouble = event.failed_attempt().map(|(_, _, text)| text)
         });
         match outcome {
             Err(failure)
                 if failure.kind == FailureKind::TimedOut
-                    && since.elapsed() < crate::net::limits::INVITATION =>
+                    && since.elapsed() < crate::net::limits::INVITATION_LIFETIME =>
             {
                 return;
             }
-            Err(failure) => shown.trouble = Some(failure.why),
+            Err(failure) => progress_report.trouble = Some(failure.reason),
             Ok(newcomer) => {
-                tracing::info!(name = newcomer.name, addresses = ?newcomer.addresses, "has joined");
-                shown.step = if shown.invitation.as_ref().is_some_and(|open| open.witness) {
+                tracing::info!(name = newcomer.name, addresses = ?newcomer.addresses, "a machine has joined");
+                progress_report.step = if progress_report
+                    .invitation
+                    .as_ref()
+                    .is_some_and(|open| open.witness)
+                {
                     Step::Other
                 } else {
                     Step::Start
                 };
             }
         }
-        (self.inviting, shown.invitation) = (None, None);
+        (self.inviting, progress_report.invitation) = (None, None);
     }
 }
 
-impl Admits for SetUp {
-    fn who(&self, session: &str) -> Option<Who> {
-        login::who(&self.keys, &Users::default(), session, SystemTime::now())
+impl SessionAuth for SetupConsole {
+    fn authenticate(&self, session: &str) -> Option<AuthenticatedUser> {
+        login::verify_session(&self.keys, &Users::default(), session, SystemTime::now())
     }
 
-    fn places(&self) -> &Arc<PortSlots> {
-        &self.places
+    fn slots(&self) -> &Arc<PortSlots> {
+        &self.slots
     }
 }
 
-pub(super) fn requests(before: Requests<SetUp>) -> Requests<SetUp> {
+pub(super) fn api_routes(before: ApiRouter<SetupConsole>) -> ApiRouter<SetupConsole> {
     let admin = Some(Role::Admin);
     before
-        .with(
+        .route(
             &Method::GET,
             "/api/v1/setup",
             admin,
-            "Before there is a daemon: how far the set-up is",
+            "Setup, without a daemon: returns the progress",
             progress,
         )
-        .with(
+        .route(
             &Method::POST,
             "/api/v1/setup/init",
             admin,
-            "Before there is a daemon: makes a cluster of this server",
+            "Setup, without a daemon: creates a cluster on this server",
             init,
         )
-        .with(
+        .route(
             &Method::POST,
             "/api/v1/setup/invite",
             admin,
-            "Before there is a daemon: invites a machine, and ends the invitation before",
+            "Setup, without a daemon: invites a machine, cancelling any previous invitation",
             invite,
         )
-        .with(
+        .route(
             &Method::POST,
             "/api/v1/setup/join",
             admin,
-            "Before there is a daemon: follows an invitation",
+            "Setup, without a daemon: joins a cluster with an invitation",
             join,
         )
-        .with(
+        .route(
             &Method::POST,
             "/api/v1/setup/start",
             admin,
-            "Ends the set-up: starts the daemon, or the witness",
+            "Completes the setup and starts the daemon or the witness",
             start,
         )
 }
 
-type Asked<T> = Call<Nothing, T, SetUp>;
+type SetupCall<T> = Call<NoParams, T, SetupConsole>;
 
 async fn log_in(
     Call {
         console,
         from,
-        asked,
+        input,
         ..
-    }: Asked<Credentials>,
-) -> Result<LoggedIn, HttpFailure> {
-    let found = asked
-        .link
-        .and_then(|word| console.login.by_link(&word, console.began.elapsed()));
-    let_in(found, from, &console.keys, &Users::default())
+    }: SetupCall<Credentials>,
+) -> Result<LoginResponse, HttpFailure> {
+    let found = input.link.and_then(|token| {
+        console
+            .login
+            .redeem_link_token(&token, console.began.elapsed())
+    });
+    start_session(found, from, &console.keys, &Users::default())
 }
 
-async fn me(Call { who, .. }: Asked<Nothing>) -> Result<Me, HttpFailure> {
-    Ok(Me {
+async fn current_user(
+    Call { principal, .. }: SetupCall<NoParams>,
+) -> Result<CurrentUser, HttpFailure> {
+    Ok(CurrentUser {
         schema: SCHEMA,
-        who,
-        node: invite::this_machine(1),
+        who: principal,
+        node: invite::local_node_name(1),
         consoles: Vec::new(),
     })
 }
 
-async fn progress(Call { console, .. }: Asked<Nothing>) -> Result<Progress, HttpFailure> {
-    in_turn(&console.turns.clone(), move || {
-        console.state.lock().shown.clone()
+async fn progress(Call { console, .. }: SetupCall<NoParams>) -> Result<SetupProgress, HttpFailure> {
+    run_with_permit(&console.permits.clone(), move || {
+        console.state.lock().progress_report.clone()
     })
     .await
 }
 
-/// One at a time, and only at one of these steps.
-async fn order<T: Send + 'static>(
+/// Runs a setup command. Commands are serialised and are accepted only in one of `steps`.
+async fn run_command<T: Send + 'static>(
     Call {
         console,
         from,
-        asked,
+        input,
         ..
-    }: Asked<T>,
+    }: SetupCall<T>,
     verb: &'static str,
     steps: &'static [Step],
-    work: impl FnOnce(&SetUp, &mut State, T) -> Outcome + Send + 'static,
-) -> Result<Progress, HttpFailure> {
-    tracing::info!(%from, verb, "ordered at the console");
-    let turns = console.turns.clone();
-    let done = in_turn(&turns, move || {
+    work: impl FnOnce(&SetupConsole, &mut State, T) -> EngineResult + Send + 'static,
+) -> Result<SetupProgress, HttpFailure> {
+    tracing::info!(%from, verb, "setup command from the console");
+    let permits = console.permits.clone();
+    let done = run_with_permit(&permits, move || {
         let mut state = console.state.lock();
-        state.look();
-        if !steps.contains(&state.shown.step) {
+        state.poll_invitation();
+        if !steps.contains(&state.progress_report.step) {
             return Err(Failure::new(
                 FailureKind::Refused,
                 format!("cannot {verb}"),
-                "the set-up is at another step",
-                "load the page again",
+                "the setup is at a different step",
+                "reload the page",
             ));
         }
-        work(&console, &mut state, asked).map(|()| state.shown.clone())
+        work(&console, &mut state, input).map(|()| state.progress_report.clone())
     });
     Ok(done.await??)
 }
 
-async fn init(call: Asked<NewCluster>) -> Result<Progress, HttpFailure> {
-    order(call, "init", &[Step::Server], |console, state, new| {
-        // It could not be corrected in a browser.
+async fn init(call: SetupCall<NewCluster>) -> Result<SetupProgress, HttpFailure> {
+    run_command(call, "init", &[Step::Server], |console, state, new| {
+        // Validate now, because a wrong address could not be corrected from the browser later.
         if let Some(address) = new.addresses.iter().find(|&&address| {
             address.is_loopback()
                 || address.is_unspecified()
                 || address.is_multicast()
                 || TcpListener::bind((address, 0)).is_err()
         }) {
-            return Err(unfit(format!(
-                "{address} is no address of this server that another one could reach"
+            return Err(invalid_input(format!(
+                "{address} is not an address of this server that other servers can reach"
             )));
         }
-        (console.init)(new).map(|()| state.shown.step = Step::Witness)
+        (console.init)(new).map(|()| state.progress_report.step = Step::Witness)
     })
     .await
 }
 
-async fn invite(call: Asked<Invite>) -> Result<Progress, HttpFailure> {
-    order(
+async fn invite(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFailure> {
+    run_command(
         call,
         "invite",
         &[Step::Witness, Step::Other],
         |console, state, Invite { witness }| {
-            // The one before has the port.
-            (state.inviting, state.shown.invitation, state.shown.trouble) = (None, None, None);
+            // Close the previous invitation, which holds the port.
+            (
+                state.inviting,
+                state.progress_report.invitation,
+                state.progress_report.trouble,
+            ) = (None, None, None);
             let host = Host::open(
                 &console.config,
                 &console.run,
@@ -365,9 +391,9 @@ async fn invite(call: Asked<Invite>) -> Result<Progress, HttpFailure> {
                 None,
                 false,
             )?;
-            state.shown.invitation = Some(Invitation {
+            state.progress_report.invitation = Some(Invitation {
                 witness,
-                to: host.address_in_words(),
+                to: host.display_address(),
                 code: host.code().to_string(),
             });
             state.inviting = Some((host, Instant::now()));
@@ -377,8 +403,8 @@ async fn invite(call: Asked<Invite>) -> Result<Progress, HttpFailure> {
     .await
 }
 
-async fn join(call: Asked<Join>) -> Result<Progress, HttpFailure> {
-    order(
+async fn join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure> {
+    run_command(
         call,
         "join",
         &[Step::Server],
@@ -390,13 +416,13 @@ async fn join(call: Asked<Join>) -> Result<Progress, HttpFailure> {
              node: name,
          }| {
             if name.as_ref().is_some_and(|name| !config::is_name(name)) {
-                return Err(unfit(
-                    "a server's name has letters, digits, `.`, `_` and `-`",
+                return Err(invalid_input(
+                    "a server name may contain only letters, digits, `.`, `_` and `-`",
                 ));
             }
             let (to, code) = (
-                invite::host_at(&to).map_err(unfit)?,
-                code.parse().map_err(unfit)?,
+                invite::parse_host_address(&to).map_err(invalid_input)?,
+                code.parse().map_err(invalid_input)?,
             );
             state.joined = Some(guest::join(&JoinOptions {
                 to,
@@ -406,26 +432,29 @@ async fn join(call: Asked<Join>) -> Result<Progress, HttpFailure> {
                 config: console.config.clone(),
                 replace: false,
             })?);
-            state.shown.step = Step::Start;
+            state.progress_report.step = Step::Start;
             Ok(())
         },
     )
     .await
 }
 
-async fn start(call: Asked<Nothing>) -> Result<Started, HttpFailure> {
-    let twice = || {
+async fn start(call: SetupCall<NoParams>) -> Result<SetupComplete, HttpFailure> {
+    let already_started = || {
         Failure::new(
             FailureKind::Refused,
             "cannot start",
-            "that was ordered before",
-            "see what `understudy console` has printed",
+            "the start has already been requested",
+            "see the output of `understudy console`",
         )
     };
-    let (browser, told) = oneshot::channel();
-    order(call, "start", &[Step::Start], move |console, _, _| {
-        console.start.try_send(browser).map_err(|_| twice())
+    let (browser, result_receiver) = oneshot::channel();
+    run_command(call, "start", &[Step::Start], move |console, _, _| {
+        console
+            .start
+            .try_send(browser)
+            .map_err(|_| already_started())
     })
     .await?;
-    Ok(told.await.map_err(|_| twice())??)
+    Ok(result_receiver.await.map_err(|_| already_started())??)
 }

@@ -1,39 +1,39 @@
-//! Clients that are slow, many, or greedy.
+//! Tests of the connection limits, with slow, numerous and abusive clients.
 
-use super::{Doors, PATIENCE, ask, connect, public};
-use fsrepl::places::PortSlots;
+use super::{ConnectionSlots, TIMEOUT, connect, start_public, send_request};
+use fsrepl::connection_limiter::PortSlots;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;
 
-/// Few places, so that they are soon taken.
-fn few() -> Doors {
-    Doors {
+/// Returns limiters with few connection slots, so that they are quickly exhausted.
+fn small_limiters() -> ConnectionSlots {
+    ConnectionSlots {
         public: PortSlots::new(4, 2),
-        ..Doors::default()
+        ..ConnectionSlots::default()
     }
 }
 
-fn from(ip: &str, to: SocketAddr) -> TcpStream {
+fn connect_from(ip: &str, to: SocketAddr) -> TcpStream {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket
         .bind(&SocketAddr::new(ip.parse().unwrap(), 0).into())
         .unwrap();
     socket.connect(&to.into()).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.into()
 }
 
-fn wait(what: &str, mut seen: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !seen() {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+fn wait_until(message: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "{message}");
         std::thread::yield_now();
     }
 }
 
-/// Whatever a client that is not answered sees.
-fn turned_away(mut client: TcpStream) -> bool {
+/// Returns true if the server closes the connection without responding.
+fn is_rejected(mut client: TcpStream) -> bool {
     let _ = client.write_all(b"GET /health/pg HTTP/1.1\r\nHost: x\r\n\r\n");
     let mut bytes = Vec::new();
     let _ = client.read_to_end(&mut bytes);
@@ -41,59 +41,70 @@ fn turned_away(mut client: TcpStream) -> bool {
 }
 
 #[test]
-fn a_slow_client_loses_its_oldest_connection_and_no_other_ones() {
-    let doors = few();
-    let (_http, source, address) = public(&doors);
-    source.serving("pg", true);
-    let mut other = from("127.0.0.7", address);
-    wait("the other one has a place", || doors.public.open() == 1);
+fn slow_client_loses_only_its_oldest_connection() {
+    let limiters = small_limiters();
+    let (_http, source, address) = start_public(&limiters);
+    source.set_serving("pg", true);
+    let mut other = connect_from("127.0.0.7", address);
+    wait_until("the other client must get a slot", || {
+        limiters.public.open() == 1
+    });
     let mut slow = Vec::new();
-    // One after the other: two that come at once get their places in any order.
+    // Connect sequentially, because concurrent connections get their slots in any order.
     for open in 2..=3 {
         slow.push(connect(address));
-        wait("it has a place", || doors.public.open() == open);
+        wait_until("the slow client must get a slot", || {
+            limiters.public.open() == open
+        });
     }
     slow[1].write_all(b"GET /health/pg HT").unwrap();
-    assert!(!turned_away(connect(address)));
-    assert!(turned_away(slow.remove(0)), "to make room for the third");
-    assert_eq!(doors.public.refused(), 1);
+    assert!(!is_rejected(connect(address)));
+    assert!(
+        is_rejected(slow.remove(0)),
+        "the oldest connection must be closed to admit the third"
+    );
+    assert_eq!(limiters.public.refused(), 1);
     other
         .write_all(b"GET /health/pg HTTP/1.1\r\nHost: x\r\n\r\n")
         .unwrap();
-    assert_eq!(super::whole(other).2, "OK");
-    // Put out by time.
+    assert_eq!(super::read_response(other).2, "OK");
+    // The remaining slow connection times out.
     let mut rest = Vec::new();
     let _ = slow[0].read_to_end(&mut rest);
     assert!(!rest.starts_with(b"HTTP/1.1 200"));
-    wait("its place is free", || doors.public.open() == 0);
-    assert_eq!(ask(address, "GET", "/health/pg").2, "OK");
+    wait_until("the slot must be released", || limiters.public.open() == 0);
+    assert_eq!(send_request(address, "GET", "/health/pg").2, "OK");
 }
 
-/// One host with five addresses kept a balancer out: 2 of 20 checks were answered.
+/// Regression test: one host with five addresses locked out a load balancer, and only 2 of 20
+/// health checks succeeded.
 #[test]
-fn a_balancer_is_answered_beside_a_host_with_many_addresses() {
-    let doors = few();
-    let (_http, source, address) = public(&doors);
-    source.serving("pg", true);
-    assert!(!turned_away(from("127.0.0.9", address)));
+fn host_with_many_addresses_cannot_lock_out_balancer() {
+    let limiters = small_limiters();
+    let (_http, source, address) = start_public(&limiters);
+    source.set_serving("pg", true);
+    assert!(!is_rejected(connect_from("127.0.0.9", address)));
     let mut held = Vec::new();
     for round in 0..20 {
-        held.extend((10..15).map(|host| from(&format!("127.0.0.{host}"), address)));
-        assert!(!turned_away(from("127.0.0.9", address)), "check {round}");
+        held.extend((10..15).map(|host| connect_from(&format!("127.0.0.{host}"), address)));
+        assert!(
+            !is_rejected(connect_from("127.0.0.9", address)),
+            "check {round}"
+        );
     }
-    assert!(doors.public.open() <= 4);
+    assert!(limiters.public.open() <= 4);
 }
 
 #[test]
-fn a_head_without_end_is_refused() {
-    let doors = Doors::default();
-    let (_http, _source, address) = public(&doors);
+fn endless_request_headers_are_rejected() {
+    let limiters = ConnectionSlots::default();
+    let (_http, _source, address) = start_public(&limiters);
     let mut client = connect(address);
     let _ = client.write_all(b"GET /health/pg HTTP/1.1\r\n");
-    // Until the server has had enough; a write may fail then.
+    // Write until the server closes the connection.
     let line = format!("X: {}\r\n", "x".repeat(1000));
     while client.write_all(line.as_bytes()).is_ok() {}
     drop(client);
-    wait("its place is free", || doors.public.open() == 0);
-    assert_eq!(ask(address, "GET", "/health/pg").2, "NOT FOUND");
+    wait_until("the slot must be released", || limiters.public.open() == 0);
+    assert_eq!(send_request(address, "GET", "/health/pg").2, "NOT FOUND");
 }

@@ -1,10 +1,10 @@
-//! The text of metrics.
+//! Tests of the text of the metrics page.
 
-use super::super::metrics::text;
+use super::super::metrics::render;
 use crate::api::status::CheckStatus;
-use crate::daemon::Snapshot;
+use crate::daemon::ModuleSnapshot;
 use crate::daemon::http::metrics::{
-    AddressFigures, Connections, Figures, ModuleFigures, PeerFigures,
+    AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics,
 };
 use crate::failover::Readiness;
 use crate::heartbeat::{LinkState, Presence};
@@ -13,31 +13,31 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-fn from<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> T {
+fn from_json<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> T {
     serde_json::from_value(value.clone()).unwrap()
 }
 
-fn mirror() -> ModuleFigures {
-    let mut shown = Snapshot::plain(
+fn mirror_metrics() -> ModuleMetrics {
+    let mut snapshot = ModuleSnapshot::without_replica(
         "mirror",
         "PRIM",
         Readiness::Ready,
         "in sync with node2",
         "in_sync",
     );
-    shown.data = Some("uptodate".into());
-    shown.serves = true;
-    shown.failover_on = true;
-    shown.can_fail_over.now = true;
+    snapshot.data = Some("uptodate".into());
+    snapshot.serves = true;
+    snapshot.failover_on = true;
+    snapshot.can_fail_over.now = true;
     let check = |(name, ok): (&str, Option<bool>)| CheckStatus {
         name: name.into(),
         ok,
         ..CheckStatus::default()
     };
-    shown.checks = [("sql", Some(true)), ("disk", Some(false)), ("new", None)]
+    snapshot.checks = [("sql", Some(true)), ("disk", Some(false)), ("new", None)]
         .map(check)
         .to_vec();
-    shown.resync = Some(Resync {
+    snapshot.resync = Some(Resync {
         bytes_total: 100,
         bytes_done: 40,
         files_total: 3,
@@ -45,17 +45,17 @@ fn mirror() -> ModuleFigures {
         rate_bytes_per_second: 12,
         ..Resync::default()
     });
-    ModuleFigures {
+    ModuleMetrics {
         name: "pg".into(),
-        shown,
+        snapshot,
         age: Some(Duration::from_millis(1500)),
         restarts: 2,
-        addresses: vec![AddressFigures {
+        addresses: vec![AddressMetrics {
             address: "10.0.0.100".into(),
             held: true,
         }],
         replicates: true,
-        engine: Some(from(&json!({
+        engine: Some(from_json(&json!({
             "directory": "/var/lib/secret",
             "kept": [{ "bytes": 10, "path": "/var/lib/secret/kept" }, { "bytes": 5 }],
             "counters": {
@@ -67,37 +67,38 @@ fn mirror() -> ModuleFigures {
     }
 }
 
-fn farm() -> ModuleFigures {
+fn farm_metrics() -> ModuleMetrics {
     let farm = json!({ "drained": true, "trouble": null, "map": { "trouble": null, "servers": [{ "name": "node1", "share": 0.25 }] } });
-    let shown = Snapshot::plain("farm", "UP", Readiness::Transient, "drained", "drained");
-    ModuleFigures {
+    let snapshot =
+        ModuleSnapshot::without_replica("farm", "UP", Readiness::Transient, "drained", "drained");
+    ModuleMetrics {
         name: "web".into(),
-        shown,
+        snapshot,
         age: None,
         restarts: 0,
         addresses: vec![],
         replicates: false,
         engine: None,
-        farm: Some(from(&farm)),
+        farm: Some(from_json(&farm)),
     }
 }
 
-fn figures() -> Figures {
-    Figures {
+fn sample_metrics() -> Metrics {
+    Metrics {
         version: "1.2.3".into(),
         cluster: "demo".into(),
         node: "node1".into(),
         quorum: "witness".into(),
-        modules: vec![mirror(), farm()],
-        peers: vec![PeerFigures {
+        modules: vec![mirror_metrics(), farm_metrics()],
+        peers: vec![PeerMetrics {
             name: "node2".into(),
-            presence: Presence::Heard,
+            presence: Presence::Reachable,
             networks: vec![
                 (0, LinkState::Up, Duration::from_millis(20)),
                 (1, LinkState::Down, Duration::from_secs(9)),
             ],
         }],
-        connections: vec![Connections {
+        connections: vec![ConnectionStats {
             port: "public",
             open: 1,
             refused: 6,
@@ -106,8 +107,8 @@ fn figures() -> Figures {
 }
 
 #[test]
-fn every_figure_is_told() {
-    let page = text(figures()).unwrap();
+fn every_metric_is_exported() {
+    let page = render(sample_metrics()).unwrap();
     for line in [
         r#"understudy_build_info{version="1.2.3"} 1"#,
         r#"understudy_node_info{cluster="demo",node="node1",quorum="witness"} 1"#,
@@ -151,31 +152,39 @@ fn every_figure_is_told() {
         assert!(found, "{line}\nin\n{page}");
     }
     assert!(page.ends_with("# EOF\n"));
-    assert!(!page.contains('/') && !page.contains("secret"), "no paths");
+    assert!(
+        !page.contains('/') && !page.contains("secret"),
+        "metrics must not contain paths"
+    );
     assert!(
         !page.contains("resync_eta_seconds"),
-        "what is not known is not told"
+        "unknown values must be omitted"
     );
 }
 
 #[test]
-fn a_name_appears_once_and_every_one_is_documented() {
-    let mut all = figures();
-    all.modules[0].shown.resync.as_mut().unwrap().eta_seconds = Some(7.0);
-    all.modules[0]
+fn metric_names_are_unique_and_documented() {
+    let mut metrics = sample_metrics();
+    metrics.modules[0]
+        .snapshot
+        .resync
+        .as_mut()
+        .unwrap()
+        .eta_seconds = Some(7.0);
+    metrics.modules[0]
         .engine
         .as_mut()
         .unwrap()
         .counters
         .insert("applied".into(), 1);
-    let page = text(all).unwrap();
+    let page = render(metrics).unwrap();
     let document = include_str!("../../../../../docs/http.md");
     let mut seen = BTreeSet::new();
     for (name, kind) in page
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
     {
-        assert!(seen.insert(name.to_owned()), "{name} twice");
+        assert!(seen.insert(name.to_owned()), "{name} appears twice");
         let name = if kind == "counter" {
             format!("{name}_total")
         } else {
@@ -183,18 +192,18 @@ fn a_name_appears_once_and_every_one_is_documented() {
         };
         assert!(
             document.contains(&format!("`{name}`")),
-            "docs/http.md does not name {name}"
+            "docs/http.md does not document {name}"
         );
     }
     assert!(seen.len() > 30);
 }
 
 #[test]
-fn a_name_with_quotes_spoils_nothing() {
-    let mut odd = figures();
-    odd.peers[0].name = "a\"b\\c\nd".into();
+fn special_characters_in_labels_are_replaced() {
+    let mut metrics = sample_metrics();
+    metrics.peers[0].name = "a\"b\\c\nd".into();
     assert!(
-        text(odd)
+        render(metrics)
             .unwrap()
             .contains(r#"understudy_peer_heard{peer="a_b_c_d"} 1"#)
     );

@@ -1,7 +1,7 @@
-//! TLS and the token, with certificates made here.
+//! Tests of TLS and the bearer token, with self-signed certificates.
 
-use super::super::tls::Protected;
-use super::{Doors, Set, connect, serve, whole};
+use super::super::tls::TlsEndpoint;
+use super::{ConnectionSlots, FakeSource, connect, read_response, serve};
 use crate::config::{Http, Tls};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -15,20 +15,20 @@ use tempfile::TempDir;
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
-/// Puts a certificate and a key for `name` into `dir`; gives the certificate.
-fn certify(dir: &Path, name: &str) -> rustls::pki_types::CertificateDer<'static> {
-    let made = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
-    fs::write(dir.join("key.pem"), made.signing_key.serialize_pem()).unwrap();
-    fs::write(dir.join("cert.pem"), made.cert.pem()).unwrap();
-    made.cert.der().clone()
+/// Writes a certificate and a key for `name` to `dir`, and returns the certificate.
+fn write_certificate(dir: &Path, name: &str) -> rustls::pki_types::CertificateDer<'static> {
+    let generated = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
+    fs::write(dir.join("key.pem"), generated.signing_key.serialize_pem()).unwrap();
+    fs::write(dir.join("cert.pem"), generated.cert.pem()).unwrap();
+    generated.cert.der().clone()
 }
 
-fn token(dir: &Path, text: &str, mode: u32) {
+fn write_token(dir: &Path, text: &str, mode: u32) {
     fs::write(dir.join("token"), text).unwrap();
     fs::set_permissions(dir.join("token"), Permissions::from_mode(mode)).unwrap();
 }
 
-fn configured(dir: &Path) -> Http {
+fn http_config(dir: &Path) -> Http {
     let [certificate, key, token_file] =
         ["cert.pem", "key.pem", "token"].map(|name| dir.join(name));
     Http {
@@ -41,14 +41,14 @@ fn configured(dir: &Path) -> Http {
     }
 }
 
-fn files() -> (TempDir, rustls::pki_types::CertificateDer<'static>) {
+fn valid_files() -> (TempDir, rustls::pki_types::CertificateDer<'static>) {
     let dir = tempfile::tempdir().unwrap();
-    let certificate = certify(dir.path(), "node1.example");
-    token(dir.path(), &format!("{TOKEN}\n"), 0o600);
+    let certificate = write_certificate(dir.path(), "node1.example");
+    write_token(dir.path(), &format!("{TOKEN}\n"), 0o600);
     (dir, certificate)
 }
 
-fn client(
+fn tls_client(
     to: SocketAddr,
     trusted: &rustls::pki_types::CertificateDer<'static>,
 ) -> StreamOwned<ClientConnection, std::net::TcpStream> {
@@ -66,40 +66,44 @@ fn client(
     )
 }
 
-fn ask(
+fn send_request(
     to: SocketAddr,
     trusted: &rustls::pki_types::CertificateDer<'static>,
     path: &str,
-    more: &str,
+    extra_headers: &str,
 ) -> (String, String, String) {
-    let mut client = client(to, trusted);
+    let mut client = tls_client(to, trusted);
     write!(
         client,
-        "GET {path} HTTP/1.1\r\nHost: node1.example\r\n{more}\r\n"
+        "GET {path} HTTP/1.1\r\nHost: node1.example\r\n{extra_headers}\r\n"
     )
     .unwrap();
-    whole(client)
+    read_response(client)
 }
 
 #[test]
-fn others_are_answered_with_the_token_only() {
-    let (dir, certificate) = files();
-    let protected = Protected::of(&configured(dir.path())).unwrap().unwrap();
+fn metrics_and_status_require_token() {
+    let (dir, certificate) = valid_files();
+    let protected = TlsEndpoint::from_config(&http_config(dir.path()))
+        .unwrap()
+        .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let source = Arc::new(Set::default());
-    source.serving("pg", true);
+    let source = Arc::new(FakeSource::default());
+    source.set_serving("pg", true);
     let _http = serve(
         vec![],
         Some((vec![listener], protected)),
         source,
-        &Doors::default(),
+        &ConnectionSlots::default(),
     )
     .unwrap();
-    let right = format!("Authorization: Bearer {TOKEN}\r\n");
+    let authorization = format!("Authorization: Bearer {TOKEN}\r\n");
     for path in ["/metrics", "/api/v1/status"] {
         assert!(
-            ask(address, &certificate, path, &right).0.contains(" 200 "),
+            send_request(address, &certificate, path, &authorization)
+                .0
+                .contains(" 200 "),
             "{path}"
         );
         for wrong in [
@@ -107,7 +111,7 @@ fn others_are_answered_with_the_token_only() {
             "Authorization: Bearer x\r\n",
             &format!("Authorization: Basic {TOKEN}\r\n"),
         ] {
-            let (line, headers, body) = ask(address, &certificate, path, wrong);
+            let (line, headers, body) = send_request(address, &certificate, path, wrong);
             assert!(
                 line.contains(" 401 ") && headers.contains("www-authenticate: bearer"),
                 "{path} {wrong:?}: {line}"
@@ -115,53 +119,66 @@ fn others_are_answered_with_the_token_only() {
             assert!(!body.contains("understudy_") && !body.contains("schema"));
         }
     }
-    // The health of modules is public everywhere.
-    assert_eq!(ask(address, &certificate, "/health/pg", "").2, "OK");
-    assert_eq!(ask(address, &certificate, "/health/pg", &right).2, "OK");
-    // In clear nothing is said.
-    let mut clear = connect(address);
-    // The server may have closed before all of it is written: that is an answer as well.
-    let _ = clear.write_all(format!("GET /metrics HTTP/1.1\r\nHost: x\r\n{right}\r\n").as_bytes());
+    // Health checks need no token on any port.
+    assert_eq!(
+        send_request(address, &certificate, "/health/pg", "").2,
+        "OK"
+    );
+    assert_eq!(
+        send_request(address, &certificate, "/health/pg", &authorization).2,
+        "OK"
+    );
+    // A plaintext request gets no HTTP response.
+    let mut plaintext = connect(address);
+    // The server may close the connection before the request is complete, which is acceptable.
+    let _ = plaintext
+        .write_all(format!("GET /metrics HTTP/1.1\r\nHost: x\r\n{authorization}\r\n").as_bytes());
     let mut bytes = Vec::new();
-    let _ = std::io::Read::read_to_end(&mut clear, &mut bytes);
+    let _ = std::io::Read::read_to_end(&mut plaintext, &mut bytes);
     assert!(!bytes.starts_with(b"HTTP"));
 }
 
 #[test]
-fn renewed_files_are_taken_in_and_broken_ones_are_not() {
-    let (dir, old) = files();
-    let mut protected = Protected::of(&configured(dir.path())).unwrap().unwrap();
+fn reload_accepts_renewed_and_ignores_broken_files() {
+    let (dir, old) = valid_files();
+    let mut protected = TlsEndpoint::from_config(&http_config(dir.path()))
+        .unwrap()
+        .unwrap();
     let before = protected.config.get_inner();
-    protected.renew();
+    protected.reload_if_changed();
     assert!(
         Arc::ptr_eq(&before, &protected.config.get_inner()),
-        "nothing has changed"
+        "unchanged files must not be reloaded"
     );
-    let new = certify(dir.path(), "node1.example");
-    token(dir.path(), "another-token-of-some-length", 0o600);
-    protected.renew();
+    let new = write_certificate(dir.path(), "node1.example");
+    write_token(dir.path(), "another-token-of-some-length", 0o600);
+    protected.reload_if_changed();
     assert!(!Arc::ptr_eq(&before, &protected.config.get_inner()));
     assert!(
         protected
             .token
             .read()
-            .fits(b"Bearer another-token-of-some-length")
+            .matches_header(b"Bearer another-token-of-some-length")
     );
     fs::write(dir.path().join("cert.pem"), "").unwrap();
     let good = protected.config.get_inner();
-    protected.renew();
+    protected.reload_if_changed();
     assert!(
         Arc::ptr_eq(&good, &protected.config.get_inner()),
-        "what was there stays in use"
+        "the previous configuration must stay in use"
     );
     assert_ne!(old, new);
 }
 
 #[test]
-fn what_cannot_be_used_is_named() {
-    assert!(Protected::of(&Http::default()).unwrap().is_none());
-    type Spoil = fn(&Path);
-    let spoil: [(&str, Spoil); 7] = [
+fn error_names_unusable_file() {
+    assert!(
+        TlsEndpoint::from_config(&Http::default())
+            .unwrap()
+            .is_none()
+    );
+    type Corruption = fn(&Path);
+    let corrupt: [(&str, Corruption); 7] = [
         ("cert.pem", |dir| {
             fs::remove_file(dir.join("cert.pem")).unwrap()
         }),
@@ -179,18 +196,20 @@ fn what_cannot_be_used_is_named() {
             .unwrap()
         }),
         ("token", |dir| fs::remove_file(dir.join("token")).unwrap()),
-        ("token", |dir| token(dir, "short", 0o600)),
-        ("token", |dir| token(dir, TOKEN, 0o644)),
+        ("token", |dir| write_token(dir, "short", 0o600)),
+        ("token", |dir| write_token(dir, TOKEN, 0o644)),
     ];
-    for (file, spoil) in spoil {
-        let (dir, _) = files();
-        spoil(dir.path());
-        let failure = Protected::of(&configured(dir.path())).err().unwrap();
+    for (file, corrupt) in corrupt {
+        let (dir, _) = valid_files();
+        corrupt(dir.path());
+        let failure = TlsEndpoint::from_config(&http_config(dir.path()))
+            .err()
+            .unwrap();
         assert_eq!(failure.kind, fsrepl::report::FailureKind::Usage);
-        let (words, path) = (failure.to_string(), dir.path().join(file));
+        let (message, path) = (failure.to_string(), dir.path().join(file));
         assert!(
-            words.contains(path.to_str().unwrap()) && !words.contains(TOKEN),
-            "{words}"
+            message.contains(path.to_str().unwrap()) && !message.contains(TOKEN),
+            "{message}"
         );
     }
 }

@@ -1,6 +1,6 @@
-//! What everybody is told.
+//! Tests of the unauthenticated port.
 
-use super::{Doors, ask, connect, public, public_on};
+use super::{ConnectionSlots, connect, start_public, send_request, start_public_on};
 use socket2::SockRef;
 use std::io::{Read, Write};
 use std::process::Command;
@@ -10,36 +10,36 @@ const PATHS: [&str; 2] = ["/health/pg", "/var/modules/pg/ready.txt"];
 
 #[test]
 fn health_is_exactly_ok_or_not_found() {
-    let (_http, source, address) = public(&Doors::default());
+    let (_http, source, address) = start_public(&ConnectionSlots::default());
     for serves in [false, true, false] {
-        source.serving("pg", serves);
+        source.set_serving("pg", serves);
         let (line, body) = if serves {
             ("HTTP/1.1 200 OK", "OK")
         } else {
             ("HTTP/1.1 404 Not Found", "NOT FOUND")
         };
         for path in PATHS {
-            let (found, headers, text) = ask(address, "GET", path);
+            let (found, headers, text) = send_request(address, "GET", path);
             assert_eq!((found.as_str(), text.as_str()), (line, body), "{path}");
             assert!(
                 headers.contains(&format!("content-length: {}", body.len()))
                     && headers.contains("cache-control: no-store")
             );
-            let (found, headers, text) = ask(address, "HEAD", path);
+            let (found, headers, text) = send_request(address, "HEAD", path);
             assert_eq!((found.as_str(), text.as_str()), (line, ""), "{path}");
             assert!(
                 headers.contains(&format!("content-length: {}", body.len())),
                 "{headers}"
             );
-            let (found, _, text) = ask(address, "OPTIONS", path);
+            let (found, _, text) = send_request(address, "OPTIONS", path);
             assert_eq!(
                 (found.as_str(), text.as_str()),
                 (line, ""),
-                "{path}: HAProxy asks so unless it is told otherwise"
+                "{path}: HAProxy uses OPTIONS by default"
             );
         }
     }
-    source.serving("pg", true);
+    source.set_serving("pg", true);
     for path in [
         "/health/other",
         "/health",
@@ -49,46 +49,50 @@ fn health_is_exactly_ok_or_not_found() {
         "/",
         "/health/%ff",
     ] {
-        let (line, ..) = ask(address, "GET", path);
+        let (line, ..) = send_request(address, "GET", path);
         assert!(
             line.contains(" 404 ") || line.contains(" 400 "),
             "{path}: {line}"
         );
     }
-    assert!(ask(address, "POST", "/health/pg").0.contains(" 405 "));
+    assert!(
+        send_request(address, "POST", "/health/pg")
+            .0
+            .contains(" 405 ")
+    );
 }
 
 #[test]
-fn an_answer_is_one_segment() {
-    let (_http, source, address) = public(&Doors::default());
-    source.serving("pg", true);
+fn health_response_fits_one_tcp_segment() {
+    let (_http, source, address) = start_public(&ConnectionSlots::default());
+    source.set_serving("pg", true);
     for path in ["/health/pg", "/health/other"] {
         let mut client = connect(address);
         write!(client, "GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
         let mut bytes = Vec::new();
         client.read_to_end(&mut bytes).unwrap();
         assert!(bytes.ends_with(b"OK") || bytes.ends_with(b"NOT FOUND"));
-        // The kernel has counted what came.
-        let (own, port) = (client.local_addr().unwrap().port(), address.port());
-        let filter = format!("sport = :{own} and dport = :{port}");
-        let shown = Command::new("ss")
+        // Read the kernel's count of received segments.
+        let (local_port, port) = (client.local_addr().unwrap().port(), address.port());
+        let filter = format!("sport = :{local_port} and dport = :{port}");
+        let output = Command::new("ss")
             .args(["-tinaH", &filter])
             .output()
             .unwrap();
-        let shown = String::from_utf8(shown.stdout).unwrap();
+        let output = String::from_utf8(output.stdout).unwrap();
         assert!(
-            shown
+            output
                 .split_whitespace()
-                .any(|word| word == "data_segs_in:1"),
-            "{shown}"
+                .any(|field| field == "data_segs_in:1"),
+            "{output}"
         );
     }
 }
 
 #[test]
-fn clients_that_reset_disturb_nobody() {
-    let (_http, source, address) = public(&Doors::default());
-    source.serving("pg", true);
+fn connection_resets_do_not_affect_other_clients() {
+    let (_http, source, address) = start_public(&ConnectionSlots::default());
+    source.set_serving("pg", true);
     for read in [0, 12] {
         for _ in 0..50 {
             let mut client = connect(address);
@@ -98,17 +102,17 @@ fn clients_that_reset_disturb_nobody() {
             client
                 .write_all(b"GET /health/pg HTTP/1.0\r\n\r\n")
                 .unwrap();
-            // As much as a balancer looks at: the status line.
+            // Read only the status line, as a load balancer does.
             client.read_exact(&mut vec![0; read]).unwrap();
         }
     }
-    assert_eq!(ask(address, "GET", "/health/pg").2, "OK");
+    assert_eq!(send_request(address, "GET", "/health/pg").2, "OK");
 }
 
 #[test]
-fn private_answers_stay_on_this_machine() {
-    let (_http, _source, address) = public(&Doors::default());
-    let (line, headers, body) = ask(address, "GET", "/metrics");
+fn metrics_and_status_are_served_on_loopback() {
+    let (_http, _source, address) = start_public(&ConnectionSlots::default());
+    let (line, headers, body) = send_request(address, "GET", "/metrics");
     assert!(
         line.contains(" 200 ") && headers.contains("openmetrics-text"),
         "{line} {headers}"
@@ -117,7 +121,7 @@ fn private_answers_stay_on_this_machine() {
         body.contains("understudy_build_info{version=\"1.2.3\"} 1"),
         "{body}"
     );
-    let (line, headers, body) = ask(address, "GET", "/api/v1/status");
+    let (line, headers, body) = send_request(address, "GET", "/api/v1/status");
     assert!(
         line.contains(" 200 ") && headers.contains("application/json"),
         "{line} {headers}"
@@ -126,16 +130,16 @@ fn private_answers_stay_on_this_machine() {
 }
 
 #[test]
-fn many_requests_cost_little() {
-    let (_http, source, address) = public_on("127.0.0.9", &Doors::default());
-    source.serving("pg", true);
-    let (requests, began) = (2000, Instant::now());
+fn serves_many_sequential_requests() {
+    let (_http, source, address) = start_public_on("127.0.0.9", &ConnectionSlots::default());
+    source.set_serving("pg", true);
+    let (requests, started) = (2000, Instant::now());
     for _ in 0..requests {
-        assert_eq!(ask(address, "GET", "/health/pg").2, "OK");
+        assert_eq!(send_request(address, "GET", "/health/pg").2, "OK");
     }
-    // Reported, not judged: the machine may be busy with other things.
+    // The rate is printed but not asserted, because the machine may be busy.
     eprintln!(
-        "{:.0} requests a second, one after another",
-        f64::from(requests) / began.elapsed().as_secs_f64()
+        "{:.0} sequential requests per second",
+        f64::from(requests) / started.elapsed().as_secs_f64()
     );
 }

@@ -1,10 +1,10 @@
-//! From the gentle word to the end of what does not listen.
+//! Stops the application, escalating from a graceful stop to force and then to killing.
 
 use super::{Actor, ApplicationStage, ProcessPurpose};
 use crate::config::Launch;
-use crate::module::application::{AppEvent, ApplicationOrder, Spec, StartRecord, sweep};
-use crate::module::output::say;
-use crate::module::process::{ProcessEnd, ProcessIdentity, signal_one, signal_session};
+use crate::module::application::{ActorMessage, AppEvent, ApplicationSpec, StartRecord, sweep};
+use crate::module::output::log_message;
+use crate::module::process::{ProcessExit, ProcessIdentity, signal_process, signal_session};
 use crate::module::{CallContext, limits};
 use fsrepl::node::holders::describe;
 use rustix::process::Signal;
@@ -13,36 +13,41 @@ use std::thread;
 use std::time::Instant;
 
 impl Actor {
-    pub(super) fn stop_ended(&mut self, purpose: ProcessPurpose, end: ProcessEnd, told: &str) {
+    pub(super) fn on_stop_script_exit(
+        &mut self,
+        purpose: ProcessPurpose,
+        end: ProcessExit,
+        description: &str,
+    ) {
         if purpose == ProcessPurpose::Force && self.is_unit() {
-            return self.after_force();
+            return self.stop_killed_unit();
         }
-        if end.well() {
-            self.told = true;
-            return self.look();
+        if end.success() {
+            self.stop_issued = true;
+            return self.poll_stopped();
         }
         if self.forced {
-            self.say(format!("{told}: what runs is killed"));
+            self.log(format!("{description}; killing the remaining processes"));
             return self.begin_sweep(true);
         }
-        self.say(format!("{told}: it is called again with force"));
+        self.log(format!("{description}; calling it again with force"));
         self.force(&CallContext::new("", "", "stop"));
     }
 
-    /// A unit that was killed may be started again by systemd, unless it is stopped as well.
-    pub(super) fn after_force(&mut self) {
+    /// Stops the unit after killing it, because systemd might otherwise restart it.
+    pub(super) fn stop_killed_unit(&mut self) {
         let Some(Launch::Unit(unit)) = self.launch() else {
             return;
         };
         let Some(systemd) = &self.spec.systemd else {
             return;
         };
-        if let Err(why) = self.begin(
+        if let Err(reason) = self.spawn_process(
             ProcessPurpose::Stop,
-            systemd.control(&["stop"], &unit),
+            systemd.systemctl_command(&["stop"], &unit),
             &CallContext::default(),
         ) {
-            self.say(why);
+            self.log(reason);
             self.begin_sweep(true);
         }
     }
@@ -54,53 +59,63 @@ impl Actor {
             ApplicationStage::Starting | ApplicationStage::Up | ApplicationStage::Broken => {}
         }
         self.enter(ApplicationStage::Stopping);
-        (self.forced, self.told, self.wake, self.nap) = (false, false, None, limits::LOOK);
+        (
+            self.forced,
+            self.stop_issued,
+            self.wake_at,
+            self.poll_interval,
+        ) = (false, false, None, limits::PROCESS_POLL_MIN);
         match self.launch() {
-            None => self.stopped(),
+            None => self.on_stopped(),
             Some(Launch::Run(_)) => self.terminate(),
             Some(Launch::Scripts { stop, .. }) => {
-                if let Some(start) = self.of(ProcessPurpose::Start) {
-                    self.say("the start script still runs: it is asked to end");
+                if let Some(start) = self.find_process(ProcessPurpose::Start) {
+                    self.log("the start script is still running; sending SIGTERM");
                     signal_session(start, Signal::TERM);
                 }
-                self.call(
+                self.run_stop_command(
                     ProcessPurpose::Stop,
-                    vec![self.spec.folder.join(stop).into_os_string()],
+                    vec![self.spec.module_dir.join(stop).into_os_string()],
                     context,
                 );
             }
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.call(
+                Some(systemd) => self.run_stop_command(
                     ProcessPurpose::Stop,
-                    systemd.control(&["stop"], &unit),
+                    systemd.systemctl_command(&["stop"], &unit),
                     context,
                 ),
-                None => self.stopped(),
+                None => self.on_stopped(),
             },
         }
     }
 
     fn terminate(&mut self) {
-        match (self.of(ProcessPurpose::Main), self.leader) {
-            (Some(main), _) => signal_one(main, Signal::TERM),
+        match (self.find_process(ProcessPurpose::Main), self.leader) {
+            (Some(main), _) => signal_process(main, Signal::TERM),
             (None, Some(leader)) => signal_session(leader, Signal::TERM),
             (None, None) => {}
         }
-        self.told = true;
-        self.look();
+        self.stop_issued = true;
+        self.poll_stopped();
     }
 
-    pub(super) fn of(&self, purpose: ProcessPurpose) -> Option<ProcessIdentity> {
+    pub(super) fn find_process(&self, purpose: ProcessPurpose) -> Option<ProcessIdentity> {
         self.watched
             .iter()
             .find(|watched| watched.purpose == purpose)
             .map(|watched| watched.identity)
     }
 
-    /// Calls a stop script; what cannot even be called leads to killing.
-    fn call(&mut self, purpose: ProcessPurpose, command: Vec<OsString>, context: &CallContext) {
-        if let Err(why) = self.begin(purpose, command, context) {
-            self.say(format!("{why}: what runs is killed"));
+    /// Runs a stop command. If it cannot be started, the application is killed.
+    fn run_stop_command(
+        &mut self,
+        purpose: ProcessPurpose,
+        command: Vec<OsString>,
+        context: &CallContext,
+    ) {
+        if let Err(reason) = self.spawn_process(purpose, command, context) {
+            self.log(format!("{reason}; killing the remaining processes"));
             self.begin_sweep(true);
         }
     }
@@ -113,21 +128,27 @@ impl Actor {
         }
         self.enter(ApplicationStage::Stopping);
         self.kill_scripts();
-        (self.forced, self.told, self.wake, self.nap) = (true, false, None, limits::LOOK);
+        (
+            self.forced,
+            self.stop_issued,
+            self.wake_at,
+            self.poll_interval,
+        ) = (true, false, None, limits::PROCESS_POLL_MIN);
         match self.launch() {
-            None => self.stopped(),
+            None => self.on_stopped(),
             Some(Launch::Run(_)) => {
                 if let Some(leader) = self.leader {
                     signal_session(leader, Signal::KILL);
                 }
-                self.told = true;
-                self.look();
+                self.stop_issued = true;
+                self.poll_stopped();
             }
-            Some(_) => self.call_with_force(context),
+            Some(_) => self.run_forced_stop(context),
         }
     }
 
-    /// Scripts that hang, with all that they started. A start script that has ended leaves the application, which is not one.
+    /// Kills running scripts together with their sessions. A start script that has already exited
+    /// is not affected, so the application that it started survives.
     pub(super) fn kill_scripts(&mut self) {
         let log = &self.spec.log;
         for script in self
@@ -135,35 +156,35 @@ impl Actor {
             .iter_mut()
             .filter(|watched| watched.purpose != ProcessPurpose::Main && !watched.killed)
         {
-            say(log, format!("{} does not end: it is killed", script.name));
+            log_message(log, format!("{} has not exited; killing it", script.name));
             signal_session(script.identity, Signal::KILL);
             script.killed = true;
         }
     }
 
-    fn call_with_force(&mut self, context: &CallContext) {
+    fn run_forced_stop(&mut self, context: &CallContext) {
         match self.launch() {
             Some(Launch::Scripts { stop, .. }) => {
-                self.call(
+                self.run_stop_command(
                     ProcessPurpose::Force,
-                    vec![self.spec.folder.join(stop).into_os_string()],
+                    vec![self.spec.module_dir.join(stop).into_os_string()],
                     context,
                 );
             }
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.call(
+                Some(systemd) => self.run_stop_command(
                     ProcessPurpose::Force,
-                    systemd.control(&["kill", "--signal=SIGKILL"], &unit),
+                    systemd.systemctl_command(&["kill", "--signal=SIGKILL"], &unit),
                     context,
                 ),
-                None => self.stopped(),
+                None => self.on_stopped(),
             },
             Some(Launch::Run(_)) | None => {}
         }
     }
 
     pub(super) fn kill(&mut self, context: &CallContext) {
-        if self.sweeping || (self.stage == ApplicationStage::Killing && self.wake.is_some()) {
+        if self.sweeping || (self.stage == ApplicationStage::Killing && self.wake_at.is_some()) {
             return;
         }
         let (was_down, was_forced) = (self.stage == ApplicationStage::Down, self.forced);
@@ -171,21 +192,23 @@ impl Actor {
         self.kill_scripts();
         self.forced = true;
         if was_down {
-            // What was not started here is asked for by nobody: only the directories count.
+            // Nothing was started here, so there is no stop script to call. Only kill the processes
+            // that hold the directories.
             return self.begin_sweep(true);
         }
-        self.ask_at_the_end = self.is_unit();
+        self.verify_unit_after_sweep = self.is_unit();
         if was_forced || matches!(self.launch(), Some(Launch::Run(_)) | None) {
             return self.begin_sweep(true);
         }
-        self.wake = Some(Instant::now() + limits::FORCE);
-        self.call_with_force(context);
+        self.wake_at = Some(Instant::now() + limits::FORCE_STOP_TIMEOUT);
+        self.run_forced_stop(context);
     }
 
-    /// Ends what is left of the sessions and the scope, and who holds the directories if it is to be `thorough`.
-    pub(super) fn begin_sweep(&mut self, thorough: bool) {
+    /// Starts a thread that kills the remaining processes of the sessions and the scope. With
+    /// `kill_holders`, it also kills processes that hold the directories.
+    pub(super) fn begin_sweep(&mut self, kill_holders: bool) {
         self.enter(ApplicationStage::Killing);
-        (self.sweeping, self.wake) = (true, None);
+        (self.sweeping, self.wake_at) = (true, None);
         let mut leaders: Vec<ProcessIdentity> = self
             .watched
             .iter()
@@ -193,74 +216,76 @@ impl Actor {
             .collect();
         leaders.extend(self.leader.filter(|leader| !leaders.contains(leader)));
         let unit = match self.launch() {
-            Some(Launch::Unit(unit)) if std::mem::take(&mut self.ask_at_the_end) => Some(unit),
+            Some(Launch::Unit(unit)) if std::mem::take(&mut self.verify_unit_after_sweep) => {
+                Some(unit)
+            }
             _ => None,
         };
-        let (spec, orders) = (self.spec.clone(), self.orders.clone());
+        let (spec, sender) = (self.spec.clone(), self.sender.clone());
         let work = move || {
-            // The application's thread may be over.
-            let _ = orders.send(ApplicationOrder::Swept(end(
+            // The actor may have exited.
+            let _ = sender.send(ActorMessage::SweepFinished(kill_remaining(
                 &spec,
                 &leaders,
                 unit.as_deref(),
-                thorough,
+                kill_holders,
             )));
         };
         if let Err(error) = thread::Builder::new()
             .name("app-kill".to_owned())
             .spawn(work)
         {
-            self.swept(Some(format!("no thread to kill it: {error}")));
+            self.on_sweep_finished(Some(format!("failed to start the kill thread: {error}")));
         }
     }
 
-    pub(super) fn swept(&mut self, left: Option<String>) {
+    pub(super) fn on_sweep_finished(&mut self, survivors: Option<String>) {
         self.sweeping = false;
         self.output.drain();
-        let Some(left) = left else {
-            return self.stopped();
+        let Some(survivors) = survivors else {
+            return self.on_stopped();
         };
         self.enter(ApplicationStage::Broken);
-        // The next attempt is a whole one.
+        // The next attempt starts again with the forced stop.
         self.forced = false;
-        (self.report)(AppEvent::StillHeld(left));
+        (self.report)(AppEvent::StillHeld(survivors));
     }
 
-    pub(super) fn stopped(&mut self) {
+    pub(super) fn on_stopped(&mut self) {
         self.output.drain();
         self.enter(ApplicationStage::Down);
-        // All of them have ended; what is still to be heard of that means nothing.
+        // All processes have exited, so their pending exit messages can be ignored.
         self.watched.clear();
-        (self.leader, self.wake, self.forced, self.told) = (None, None, false, false);
+        (self.leader, self.wake_at, self.forced, self.stop_issued) = (None, None, false, false);
         StartRecord::remove(&self.spec.file("app.json"));
         (self.report)(AppEvent::Stopped);
     }
 }
 
-/// Kills; who or what is still there.
-fn end(
-    spec: &Spec,
+/// Kills the remaining processes. Returns a description of any survivors.
+fn kill_remaining(
+    spec: &ApplicationSpec,
     leaders: &[ProcessIdentity],
     unit: Option<&str>,
-    thorough: bool,
+    kill_holders: bool,
 ) -> Option<String> {
     if let (Some(systemd), None) = (&spec.systemd, unit) {
         systemd.kill_scope(spec.module());
     }
-    let directories = if thorough {
+    let directories = if kill_holders {
         &spec.environment.directories[..]
     } else {
         &[]
     };
-    let left = sweep(leaders, directories, &*spec.spared, &spec.log);
-    if !left.is_empty() {
-        return Some(describe(&left));
+    let survivors = sweep(leaders, directories, &*spec.spared, &spec.log);
+    if !survivors.is_empty() {
+        return Some(describe(&survivors));
     }
     match (unit, &spec.systemd) {
-        (Some(unit), Some(systemd)) => match systemd.ask(unit, limits::UNIT_ANSWER) {
-            Ok(state) if state.over() => None,
-            Ok(state) => Some(format!("unit {unit} {}", state.words())),
-            Err(why) => Some(why),
+        (Some(unit), Some(systemd)) => match systemd.unit_state(unit, limits::SYSTEMD_TIMEOUT) {
+            Ok(state) if state.is_stopped() => None,
+            Ok(state) => Some(format!("unit {unit} {}", state.describe())),
+            Err(reason) => Some(reason),
         },
         _ => None,
     }

@@ -1,0 +1,625 @@
+//! Decides whether a module command has completed, from the module's status before the command and
+//! now. Also follows the logs of all nodes to show progress in the meantime.
+
+use crate::args::Global;
+use crate::model::{ModuleOnNode, ModuleStatus};
+use crate::{node, output, render};
+use cluster::api::{self, LogRequest, LogResponse, Request};
+use cluster::module::events::{Entry, EventKind};
+use serde_json::json;
+use std::io::IsTerminal;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+
+/// How long to wait for the second half of a handover: after a stop, for the other node to serve;
+/// after a switchover, for the old primary to become secondary.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Reason codes of a waiting node that only an operator, or the return of the other node, can
+/// resolve.
+const BLOCKING_REASON_CODES: [&str; 16] = [
+    "first_start",
+    "split",
+    "unrelated",
+    "unusable",
+    "exhausted",
+    "may_lag",
+    "failover_off",
+    "peer_unwilling",
+    "outdated",
+    "inconsistent",
+    "right_at_peer",
+    "power_cut",
+    "secondary_waits",
+    "consent_needed",
+    "refused",
+    "check_waits",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandKind {
+    Start,
+    Stop,
+    Restart,
+    Swap,
+    Promote,
+}
+
+impl CommandKind {
+    /// Wraps `command` in the daemon request of this kind.
+    pub fn to_request(self, command: api::ModuleCommand) -> api::Request {
+        match self {
+            CommandKind::Start => api::Request::Start(command),
+            CommandKind::Stop => api::Request::Stop(command),
+            CommandKind::Restart => api::Request::Restart(command),
+            CommandKind::Swap => api::Request::Swap(command),
+            CommandKind::Promote => api::Request::Promote(command),
+        }
+    }
+
+    /// Returns the name of the subcommand.
+    pub fn verb(self) -> &'static str {
+        match self {
+            CommandKind::Start => "start",
+            CommandKind::Stop => "stop",
+            CommandKind::Restart => "restart",
+            CommandKind::Swap => "swap",
+            CommandKind::Promote => "promote",
+        }
+    }
+}
+
+/// The progress of a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The command is still running.
+    Pending,
+    /// The command has completed.
+    Completed,
+    /// The command is blocked for the given reason. This is final only if it persists for a while.
+    Blocked(String),
+    /// The command ended without reaching its goal, for the given reason.
+    Failed(String),
+}
+
+/// A command and the status of the module before it was sent.
+#[derive(Clone, Debug)]
+pub struct Goal {
+    pub kind: CommandKind,
+    /// The nodes that accepted the command.
+    pub targets: Vec<String>,
+    pub before: ModuleStatus,
+}
+
+impl Goal {
+    /// Evaluates the progress of the command. `events` are the log entries of all nodes since the
+    /// command was sent, and `waited` is the time since then.
+    pub fn evaluate(&self, status: &ModuleStatus, events: &[Entry], waited: Duration) -> Progress {
+        let mut all = self.targets.iter().map(|name| {
+            match status
+                .on_node(name)
+                .filter(|node_status| node_status.reachable)
+            {
+                Some(node_status) => self.evaluate_node(node_status, status, events, waited),
+                None => Progress::Pending,
+            }
+        });
+        let mut overall = Progress::Completed;
+        for progress in &mut all {
+            overall = match (overall, progress) {
+                (Progress::Failed(reason), _) | (_, Progress::Failed(reason)) => {
+                    return Progress::Failed(reason);
+                }
+                (Progress::Blocked(reason), _) | (_, Progress::Blocked(reason)) => {
+                    Progress::Blocked(reason)
+                }
+                (Progress::Pending, _) | (_, Progress::Pending) => Progress::Pending,
+                (Progress::Completed, Progress::Completed) => Progress::Completed,
+            };
+        }
+        match overall {
+            // While any node is in transition, the others may only be waiting for it.
+            Progress::Blocked(_)
+                if status.nodes.iter().any(|node_status| {
+                    node_status.is_in_transition() && node_status.trouble.is_none()
+                }) =>
+            {
+                Progress::Pending
+            }
+            overall => overall,
+        }
+    }
+
+    fn evaluate_node(
+        &self,
+        node_status: &ModuleOnNode,
+        status: &ModuleStatus,
+        events: &[Entry],
+        waited: Duration,
+    ) -> Progress {
+        match self.kind {
+            CommandKind::Start if node_status.is_serving() || is_replicating(node_status) => {
+                Progress::Completed
+            }
+            CommandKind::Promote if node_status.is_serving() => Progress::Completed,
+            CommandKind::Start | CommandKind::Promote => self.evaluate_startup(node_status),
+            CommandKind::Stop => self.evaluate_stop(node_status, status, waited),
+            CommandKind::Restart
+                if node_status.is_serving() && self.has_changed_state(node_status) =>
+            {
+                Progress::Completed
+            }
+            CommandKind::Restart => match status
+                .primary()
+                .filter(|primary| status.is_mirror() && primary.node != node_status.node)
+            {
+                Some(primary) => Progress::Failed(format!(
+                    "the restart failed on {}, and {} took over",
+                    node_status.node, primary.node
+                )),
+                None => self.evaluate_startup(node_status),
+            },
+            CommandKind::Swap => self.evaluate_switchover(node_status, status, events, waited),
+        }
+    }
+
+    /// Returns true if the node has changed state since the command was sent.
+    fn has_changed_state(&self, node_status: &ModuleOnNode) -> bool {
+        self.before
+            .on_node(&node_status.node)
+            .is_none_or(|before| before.since != node_status.since)
+    }
+
+    fn evaluate_startup(&self, node_status: &ModuleOnNode) -> Progress {
+        let reason = || {
+            format!(
+                "{} on {}: {}",
+                node_status.state, node_status.node, node_status.reason
+            )
+        };
+        match node_status.state.as_str() {
+            // The node keeps retrying and failing for the same reason.
+            "WAIT" | "SECOND" if node_status.trouble.is_some() => Progress::Blocked(reason()),
+            _ if node_status.is_in_transition() => Progress::Pending,
+            "STOP" if self.has_changed_state(node_status) => Progress::Failed(reason()),
+            "WAIT" if BLOCKING_REASON_CODES.contains(&node_status.reason_code.as_str()) => {
+                Progress::Blocked(reason())
+            }
+            _ => Progress::Pending,
+        }
+    }
+
+    fn evaluate_stop(
+        &self,
+        node_status: &ModuleOnNode,
+        status: &ModuleStatus,
+        waited: Duration,
+    ) -> Progress {
+        if node_status.state != "STOP" {
+            return Progress::Pending;
+        }
+        let was_primary = self
+            .before
+            .on_node(&node_status.node)
+            .is_some_and(ModuleOnNode::is_primary);
+        let hands_over = self.before.is_mirror()
+            && self.targets.len() == 1
+            && was_primary
+            && self.before.can_fail_over.now;
+        let peer_is_serving = status
+            .other_node(&node_status.node)
+            .is_none_or(ModuleOnNode::is_serving);
+        if hands_over && !peer_is_serving && waited < HANDOVER_TIMEOUT {
+            Progress::Pending
+        } else {
+            Progress::Completed
+        }
+    }
+
+    /// Evaluates a switchover. `node_status` is the old primary.
+    fn evaluate_switchover(
+        &self,
+        node_status: &ModuleOnNode,
+        status: &ModuleStatus,
+        events: &[Entry],
+        waited: Duration,
+    ) -> Progress {
+        let peer_is_serving = status
+            .other_node(&node_status.node)
+            .is_some_and(ModuleOnNode::is_serving);
+        if peer_is_serving {
+            let is_secondary = node_status.state == "SECOND" && !node_status.is_in_transition();
+            return if is_secondary || waited >= HANDOVER_TIMEOUT {
+                Progress::Completed
+            } else {
+                Progress::Pending
+            };
+        }
+        // The other node failed to start the application and handed the primary role back.
+        let start_failure = events
+            .iter()
+            .rev()
+            .find(|event| event.node != node_status.node && event.reason_code == "start_failed");
+        if let Some(event) = start_failure {
+            return if node_status.is_serving() {
+                Progress::Failed(format!(
+                    "{} on {}: {}; the module is running on the original node again",
+                    event.state, event.node, event.reason
+                ))
+            } else {
+                Progress::Pending
+            };
+        }
+        let aborted = events.iter().rev().find(|event| {
+            event.node == node_status.node && event.reason_code == "handover_given_up"
+        });
+        match aborted {
+            Some(event) if node_status.is_serving() => Progress::Failed(event.reason.clone()),
+            _ if node_status.state == "STOP" && self.has_changed_state(node_status) => {
+                Progress::Failed(node_status.reason.clone())
+            }
+            _ => Progress::Pending,
+        }
+    }
+}
+
+/// Returns true if the node is a secondary that receives the primary's writes. An older daemon does
+/// not report the session, so its `SECOND` state is taken as sufficient.
+fn is_replicating(node_status: &ModuleOnNode) -> bool {
+    node_status.state == "SECOND" && (node_status.is_ready() || node_status.session.unwrap_or(true))
+}
+
+/// How long a node holds a long poll open while there are no new events.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before retrying a failed log request.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The maximum number of events per log request.
+const MAX_EVENTS_PER_POLL: u64 = 200;
+
+/// Follows the module log on several nodes and collects the entries.
+pub struct LogFollower {
+    receiver: Receiver<Entry>,
+    stop: Arc<AtomicBool>,
+    entries: Vec<Entry>,
+    json: bool,
+    print_entries: bool,
+}
+
+impl LogFollower {
+    /// Starts following the logs at their current end. Call this before sending the command, so
+    /// that none of its events are missed.
+    pub fn start(module: &str, nodes: &[String], global: &Global) -> LogFollower {
+        let (sender, receiver) = channel();
+        let stop = Arc::new(AtomicBool::new(false));
+        for name in nodes {
+            // Skip an unreachable node. The command itself reports the error.
+            let log = LogRequest {
+                module: module.to_owned(),
+                node: Some(name.clone()),
+                count: Some(0),
+                ..LogRequest::default()
+            };
+            let Ok(LogResponse {
+                position: after, ..
+            }) = node::call(global, &Request::ReadLog(log), node::REQUEST_TIMEOUT)
+            else {
+                continue;
+            };
+            let poller = NodeLogPoller {
+                module: module.to_owned(),
+                node: name.clone(),
+                global: global.clone(),
+                sender: sender.clone(),
+                stop: stop.clone(),
+            };
+            std::thread::spawn(move || poller.run(after));
+        }
+        LogFollower {
+            receiver,
+            stop,
+            entries: Vec::new(),
+            json: global.json,
+            print_entries: global.json || std::io::stdout().is_terminal(),
+        }
+    }
+
+    /// Waits up to `timeout` for new entries and prints them. Returns all entries received so far.
+    pub fn poll(&mut self, timeout: Duration) -> &[Entry] {
+        let first = self.receiver.recv_timeout(timeout).ok();
+        let received: Vec<Entry> = first.into_iter().chain(self.receiver.try_iter()).collect();
+        for entry in received {
+            if self.print_entries {
+                print_entry(&entry, self.json);
+            }
+            self.entries.push(entry);
+        }
+        &self.entries
+    }
+
+    /// Returns the most recent state change, which explains why a command has not completed.
+    pub fn last_state_change(&self) -> Option<&Entry> {
+        self.entries
+            .iter()
+            .rev()
+            .find(|entry| entry.kind == EventKind::State)
+    }
+}
+
+impl Drop for LogFollower {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+fn print_entry(entry: &Entry, json: bool) {
+    if entry.kind == EventKind::Output {
+        return;
+    }
+    if json {
+        let mut value = json!(entry);
+        value["event"] = "step".into();
+        output::object(&value);
+    } else {
+        output::line(&render::cluster::step(entry));
+    }
+}
+
+struct NodeLogPoller {
+    module: String,
+    node: String,
+    global: Global,
+    sender: Sender<Entry>,
+    stop: Arc<AtomicBool>,
+}
+
+impl NodeLogPoller {
+    fn run(&self, mut after: u64) {
+        while !self.stop.load(Ordering::Relaxed) {
+            let log = LogRequest {
+                module: self.module.clone(),
+                node: Some(self.node.clone()),
+                after: Some(after),
+                count: Some(MAX_EVENTS_PER_POLL),
+                wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
+            };
+            let Ok(LogResponse { events, .. }) =
+                node::call(&self.global, &Request::ReadLog(log), node::REQUEST_TIMEOUT)
+            else {
+                std::thread::sleep(RETRY_DELAY);
+                continue;
+            };
+            for entry in events {
+                after = after.max(entry.seq);
+                if self.sender.send(entry).is_err() {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn module(nodes: &[(&str, &str, &str, &str, &str)]) -> ModuleStatus {
+        let nodes: Vec<Value> = nodes
+            .iter()
+            .map(|(node, state, readiness, code, since)| {
+                json!({ "node": node, "state": state, "readiness": readiness, "reason": "r", "reason_code": code,
+                        "since": since, "reachable": true })
+            })
+            .collect();
+        serde_json::from_value(json!({ "name": "db", "kind": "mirror", "nodes": nodes, "can_fail_over": { "now": true } }))
+            .expect("valid module status")
+    }
+
+    fn goal(kind: CommandKind, targets: &[&str], before: &ModuleStatus) -> Goal {
+        Goal {
+            kind,
+            targets: targets.iter().map(ToString::to_string).collect(),
+            before: before.clone(),
+        }
+    }
+
+    fn event(node: &str, code: &str) -> Entry {
+        serde_json::from_value(json!({ "schema": 1, "seq": 1, "time": "t", "node": node, "module": "db", "kind": "state",
+                                       "reason": "given up: the other node is not ready", "reason_code": code }))
+        .expect("valid log entry")
+    }
+
+    const NOW: Duration = Duration::ZERO;
+
+    #[test]
+    fn start_completes_when_all_targets_have_started() {
+        let before = module(&[
+            ("a", "STOP", "not_ready", "stopped", "1"),
+            ("b", "STOP", "not_ready", "stopped", "1"),
+        ]);
+        let both = goal(CommandKind::Start, &["a", "b"], &before);
+        assert_eq!(
+            both.evaluate(&before, &[], NOW),
+            Progress::Pending,
+            "the command has not taken effect yet"
+        );
+        let in_transition = module(&[
+            ("a", "ALONE", "transient", "starting_application", "2"),
+            ("b", "WAIT", "not_ready", "peer_unwilling", "2"),
+        ]);
+        assert_eq!(
+            both.evaluate(&in_transition, &[], NOW),
+            Progress::Pending,
+            "the other node is in transition"
+        );
+        let started = module(&[
+            ("a", "ALONE", "ready", "alone", "3"),
+            ("b", "SECOND", "transient", "joining", "3"),
+        ]);
+        assert_eq!(both.evaluate(&started, &[], NOW), Progress::Completed);
+    }
+
+    /// Regression test: on a new server that lacked the directory, `start` reported success and the
+    /// cause of the failure was never shown.
+    #[test]
+    fn start_is_incomplete_until_secondary_replicates() {
+        let before = module(&[
+            ("a", "ALONE", "ready", "alone", "1"),
+            ("b", "STOP", "not_ready", "stopped", "1"),
+        ]);
+        let start = goal(CommandKind::Start, &["b"], &before);
+        let mut retrying = module(&[
+            ("a", "ALONE", "ready", "alone", "1"),
+            ("b", "SECOND", "transient", "joining", "2"),
+        ]);
+        retrying.nodes[1].session = Some(false);
+        assert_eq!(start.evaluate(&retrying, &[], NOW), Progress::Pending);
+        retrying.nodes[1].trouble =
+            serde_json::from_value(json!({ "of": "copy", "why": "no such directory" }))
+                .expect("valid last failure");
+        assert_eq!(
+            start.evaluate(&retrying, &[], NOW),
+            Progress::Blocked("SECOND on b: r".into())
+        );
+        (retrying.nodes[1].session, retrying.nodes[1].trouble) = (Some(true), None);
+        assert_eq!(start.evaluate(&retrying, &[], NOW), Progress::Completed);
+    }
+
+    #[test]
+    fn start_reports_when_operator_is_needed() {
+        let before = module(&[
+            ("a", "STOP", "not_ready", "stopped", "1"),
+            ("b", "STOP", "not_ready", "stopped", "1"),
+        ]);
+        let first = module(&[
+            ("a", "WAIT", "not_ready", "first_start", "2"),
+            ("b", "WAIT", "not_ready", "first_start", "2"),
+        ]);
+        assert_eq!(
+            goal(CommandKind::Start, &["a", "b"], &before).evaluate(&first, &[], NOW),
+            Progress::Blocked("WAIT on a: r".into())
+        );
+        let exhausted = module(&[
+            ("a", "STOP", "not_ready", "exhausted", "2"),
+            ("b", "WAIT", "not_ready", "looking", "2"),
+        ]);
+        assert_eq!(
+            goal(CommandKind::Start, &["a"], &before).evaluate(&exhausted, &[], NOW),
+            Progress::Failed("STOP on a: r".into())
+        );
+    }
+
+    #[test]
+    fn primary_stop_waits_for_takeover_until_timeout() {
+        let before = module(&[
+            ("a", "PRIM", "ready", "in_sync", "1"),
+            ("b", "SECOND", "ready", "in_sync", "1"),
+        ]);
+        let stop_primary = goal(CommandKind::Stop, &["a"], &before);
+        let half_done = module(&[
+            ("a", "STOP", "not_ready", "stopped", "2"),
+            ("b", "ALONE", "transient", "starting_application", "2"),
+        ]);
+        assert_eq!(
+            stop_primary.evaluate(&half_done, &[], NOW),
+            Progress::Pending
+        );
+        assert_eq!(
+            stop_primary.evaluate(&half_done, &[], HANDOVER_TIMEOUT),
+            Progress::Completed
+        );
+        let everywhere = goal(CommandKind::Stop, &["a", "b"], &before);
+        let stopped = module(&[
+            ("a", "STOP", "not_ready", "stopped", "2"),
+            ("b", "STOP", "not_ready", "stopped", "2"),
+        ]);
+        assert_eq!(everywhere.evaluate(&half_done, &[], NOW), Progress::Pending);
+        assert_eq!(everywhere.evaluate(&stopped, &[], NOW), Progress::Completed);
+    }
+
+    #[test]
+    fn restart_completes_only_after_serving_again() {
+        let before = module(&[
+            ("a", "PRIM", "ready", "in_sync", "1"),
+            ("b", "SECOND", "ready", "in_sync", "1"),
+        ]);
+        let restart = goal(CommandKind::Restart, &["a"], &before);
+        assert_eq!(restart.evaluate(&before, &[], NOW), Progress::Pending);
+        let restarted = module(&[
+            ("a", "PRIM", "ready", "in_sync", "2"),
+            ("b", "SECOND", "ready", "in_sync", "1"),
+        ]);
+        assert_eq!(restart.evaluate(&restarted, &[], NOW), Progress::Completed);
+        let moved = module(&[
+            ("a", "SECOND", "ready", "in_sync", "2"),
+            ("b", "PRIM", "ready", "in_sync", "2"),
+        ]);
+        assert_eq!(
+            restart.evaluate(&moved, &[], NOW),
+            Progress::Failed("the restart failed on a, and b took over".into())
+        );
+    }
+
+    #[test]
+    fn switchover_completes_in_sync_or_is_aborted() {
+        let before = module(&[
+            ("a", "PRIM", "ready", "in_sync", "1"),
+            ("b", "SECOND", "ready", "in_sync", "1"),
+        ]);
+        let swap = goal(CommandKind::Swap, &["a"], &before);
+        assert_eq!(swap.evaluate(&before, &[], NOW), Progress::Pending);
+        let peer_is_serving = module(&[
+            ("a", "WAIT", "not_ready", "handed_over", "2"),
+            ("b", "ALONE", "ready", "alone", "2"),
+        ]);
+        assert_eq!(swap.evaluate(&peer_is_serving, &[], NOW), Progress::Pending);
+        assert_eq!(
+            swap.evaluate(&peer_is_serving, &[], HANDOVER_TIMEOUT),
+            Progress::Completed,
+            "the other node is serving, which is sufficient after the timeout"
+        );
+        let done = module(&[
+            ("a", "SECOND", "ready", "in_sync", "3"),
+            ("b", "PRIM", "ready", "in_sync", "3"),
+        ]);
+        assert_eq!(swap.evaluate(&done, &[], NOW), Progress::Completed);
+        let back = module(&[
+            ("a", "PRIM", "ready", "in_sync", "3"),
+            ("b", "SECOND", "ready", "in_sync", "1"),
+        ]);
+        let aborted = [event("a", "swap"), event("a", "handover_given_up")];
+        assert_eq!(
+            swap.evaluate(&back, &aborted, NOW),
+            Progress::Failed("given up: the other node is not ready".into())
+        );
+    }
+
+    #[test]
+    fn promotion_refused_by_quorum_is_blocked() {
+        let before = module(&[
+            ("a", "WAIT", "not_ready", "outdated", "1"),
+            ("b", "STOP", "not_ready", "stopped", "1"),
+        ]);
+        let promote = goal(CommandKind::Promote, &["a"], &before);
+        let requesting = module(&[
+            ("a", "WAIT", "transient", "asking", "2"),
+            ("b", "STOP", "not_ready", "stopped", "1"),
+        ]);
+        assert_eq!(promote.evaluate(&requesting, &[], NOW), Progress::Pending);
+        let refused = module(&[
+            ("a", "WAIT", "not_ready", "refused", "3"),
+            ("b", "STOP", "not_ready", "stopped", "1"),
+        ]);
+        assert_eq!(
+            promote.evaluate(&refused, &[], NOW),
+            Progress::Blocked("WAIT on a: r".into())
+        );
+        let serves = module(&[
+            ("a", "ALONE", "ready", "alone", "4"),
+            ("b", "STOP", "not_ready", "stopped", "1"),
+        ]);
+        assert_eq!(promote.evaluate(&serves, &[], NOW), Progress::Completed);
+    }
+}

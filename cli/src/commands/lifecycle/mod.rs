@@ -1,0 +1,628 @@
+//! `understudy start`, `stop`, `restart`, `swap` and `promote`: sends the command to the daemon and
+//! waits for it to complete.
+
+pub mod goal;
+
+use crate::args::{Accept, Global, ModuleArgs, ModuleNodeArgs, OperationOptions, PromoteArgs};
+use crate::engine::{self, api::ConflictCopies};
+use crate::model::ModuleStatus;
+use crate::{node, output, render};
+use cluster::api::{
+    self, CommandResponse, EngineRequest, EngineResponse, FirstStartReport, NodeDataSummary,
+    NodeFailure, Request,
+};
+use cluster::health::snapshot::promotion_note;
+use fsrepl::node::options::EngineResult;
+use fsrepl::report::{Failure, FailureKind};
+use goal::{CommandKind, Goal, LogFollower, Progress};
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+/// Interval between status polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a command must remain blocked before it is reported as unable to proceed.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(4);
+/// Introduces the data loss of a promotion that has succeeded.
+const LOSS_ACCEPTED: &str = "accepted as lost";
+/// Introduces the data loss of a promotion whose result is not known.
+const LOSS_PENDING: &str = "lost if the promotion succeeds";
+
+pub fn start(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
+    Invocation::new(
+        CommandKind::Start,
+        &args.module,
+        args.node.as_deref(),
+        &args.pace,
+    )
+    .execute(global)
+}
+
+pub fn stop(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
+    Invocation::new(
+        CommandKind::Stop,
+        &args.module,
+        args.node.as_deref(),
+        &args.pace,
+    )
+    .execute(global)
+}
+
+pub fn restart(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
+    Invocation::new(
+        CommandKind::Restart,
+        &args.module,
+        args.node.as_deref(),
+        &args.pace,
+    )
+    .execute(global)
+}
+
+pub fn swap(args: &ModuleArgs, global: &Global) -> EngineResult {
+    Invocation::new(CommandKind::Swap, &args.module, None, &args.pace).execute(global)
+}
+
+pub fn promote(args: &PromoteArgs, global: &Global) -> EngineResult {
+    if args.replace.is_some() && args.accept != Some(Accept::First) {
+        let (reason, hint) = (
+            "--replace applies only to the first start",
+            "use it with `--accept first`, or omit it",
+        );
+        return Err(Failure::new(
+            FailureKind::Usage,
+            format!("cannot promote {}", args.module),
+            reason,
+            hint,
+        ));
+    }
+    let invocation = Invocation::new(
+        CommandKind::Promote,
+        &args.module,
+        args.node.as_deref(),
+        &args.pace,
+    );
+    Invocation {
+        accept: args.accept,
+        replace: args.replace.as_deref(),
+        ..invocation
+    }
+    .execute(global)
+}
+
+/// A module command with its command-line arguments.
+struct Invocation<'a> {
+    kind: CommandKind,
+    module: &'a str,
+    node: Option<&'a str>,
+    accept: Option<Accept>,
+    /// The node whose files are replaced at the first start, even if they look like the data to
+    /// keep.
+    replace: Option<&'a str>,
+    wait_options: &'a OperationOptions,
+}
+
+impl<'a> Invocation<'a> {
+    fn new(
+        kind: CommandKind,
+        module: &'a str,
+        node: Option<&'a str>,
+        wait_options: &'a OperationOptions,
+    ) -> Invocation<'a> {
+        Invocation {
+            kind,
+            module,
+            node,
+            accept: None,
+            replace: None,
+            wait_options,
+        }
+    }
+
+    fn send(&self, global: &Global) -> Result<CommandResponse, Failure> {
+        let command = api::ModuleCommand {
+            module: self.module.to_owned(),
+            node: self.node.map(str::to_owned),
+            accept: self.accept.map(Into::into),
+            replace: self.replace.map(str::to_owned),
+            dry_run: self.wait_options.dry_run,
+            on: None,
+        };
+        node::call(
+            global,
+            &self.kind.to_request(command),
+            node::REQUEST_TIMEOUT,
+        )
+    }
+
+    fn execute(&self, global: &Global) -> EngineResult {
+        let before = node::module(global, self.module)?;
+        let mut loss = None;
+        match self.accept {
+            // If replicas already exist, the daemon rejects `--accept first`.
+            Some(Accept::First) if before.is_new() => {
+                print_first_start_report(&before, self.node, self.replace, global)?
+            }
+            Some(accept) => loss = Some(self.describe_loss(accept, &before, global)),
+            None => {}
+        }
+        if self.wait_options.dry_run {
+            let response = self.send(global)?;
+            self.report_loss(loss.as_deref(), LOSS_PENDING, global);
+            print_dry_run(self.module, self.kind.verb(), &response, global);
+            return Ok(());
+        }
+        let started = Instant::now();
+        let names: Vec<String> = before
+            .nodes
+            .iter()
+            .filter(|node_status| node_status.reachable)
+            .map(|node_status| node_status.node.clone())
+            .collect();
+        let mut log_follower = if self.wait_options.no_wait {
+            None
+        } else {
+            Some(LogFollower::start(self.module, &names, global))
+        };
+        let response = self.send(global)?;
+        let goal = Goal {
+            kind: self.kind,
+            targets: accepting_nodes(&response),
+            before,
+        };
+        let loss = loss.as_deref();
+        match &mut log_follower {
+            Some(log_follower) => {
+                let status = self
+                    .wait_for_completion(&goal, log_follower, started, global)
+                    .inspect_err(|failure| {
+                        // The promotion continues after a timeout.
+                        if failure.kind == FailureKind::TimedOut {
+                            self.report_loss(loss, LOSS_PENDING, global);
+                        }
+                    })?;
+                self.report_loss(loss, LOSS_ACCEPTED, global);
+                self.print_completed(&status, started, global);
+            }
+            None => {
+                self.report_loss(loss, LOSS_PENDING, global);
+                self.print_requested(&response, global);
+            }
+        }
+        check_all_accepted(self.module, &response)
+    }
+
+    /// Describes the data that the promotion gives up. Must be called before the promotion, which
+    /// discards the pre-resync snapshot.
+    fn describe_loss(&self, accept: Accept, before: &ModuleStatus, global: &Global) -> String {
+        let target = self.node.unwrap_or(&before.node);
+        let request = Request::Engine(EngineRequest {
+            module: self.module.to_owned(),
+            node: Some(target.to_owned()),
+            directory: None,
+            request: engine::Request::ListConflictCopies {},
+        });
+        // If the target is unreachable, the promotion itself reports that.
+        let copies =
+            node::call::<EngineResponse<ConflictCopies>>(global, &request, node::REQUEST_TIMEOUT)
+                .map_or_else(|_| ConflictCopies::default(), |response| response.answer);
+        let text = describe_data_loss(accept, before, target, copies.last_sync.as_deref());
+        match promotion_note(self.module, &copies) {
+            Some(note) => format!("{text}; {note}"),
+            None => text,
+        }
+    }
+
+    fn report_loss(&self, loss: Option<&str>, label: &str, global: &Global) {
+        let (Some(accept), Some(loss)) = (self.accept, loss) else {
+            return;
+        };
+        let text = format!("{label}: {loss}");
+        if global.json {
+            output::object(
+                &json!({ "event": "loss", "accept": cluster::failover::Accept::from(accept), "text": text }),
+            );
+        } else {
+            output::line(&output::one_line(&text));
+        }
+    }
+
+    fn print_requested(&self, response: &CommandResponse, global: &Global) {
+        let nodes = accepting_nodes(response);
+        output::line(&if global.json {
+            json!({ "schema": output::SCHEMA, "event": "ordered", "module": self.module, "verb": self.kind.verb(), "nodes": nodes })
+                .to_string()
+        } else {
+            format!(
+                "{}: {} requested on {}",
+                self.module,
+                self.kind.verb(),
+                nodes.join(", ")
+            )
+        });
+    }
+
+    fn wait_for_completion(
+        &self,
+        goal: &Goal,
+        log_follower: &mut LogFollower,
+        started: Instant,
+        global: &Global,
+    ) -> Result<ModuleStatus, Failure> {
+        let mut blocked_since: Option<Instant> = None;
+        let mut status = goal.before.clone();
+        loop {
+            // The daemon may be restarting. The command continues regardless, so a failed poll is
+            // ignored.
+            if let Ok(module) = node::module(global, self.module) {
+                status = module;
+            }
+            let progress =
+                goal.evaluate(&status, log_follower.poll(POLL_INTERVAL), started.elapsed());
+            if !matches!(progress, Progress::Blocked(_)) {
+                blocked_since = None;
+            }
+            match progress {
+                Progress::Completed => {
+                    log_follower.poll(Duration::from_millis(1));
+                    return Ok(status);
+                }
+                Progress::Failed(reason) => {
+                    return Err(self.build_failure(
+                        FailureKind::Failed,
+                        "the command failed",
+                        &reason,
+                        &status,
+                    ));
+                }
+                Progress::Blocked(reason)
+                    if blocked_since.get_or_insert_with(Instant::now).elapsed()
+                        >= BLOCKED_TIMEOUT =>
+                {
+                    return Err(self.build_failure(
+                        FailureKind::Refused,
+                        "cannot proceed without intervention",
+                        &reason,
+                        &status,
+                    ));
+                }
+                _ if started.elapsed() >= self.wait_options.timeout => {
+                    return Err(self.timeout_error(log_follower));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn build_failure(
+        &self,
+        kind: FailureKind,
+        summary: &str,
+        reason: &str,
+        status: &ModuleStatus,
+    ) -> Failure {
+        let has_reason_code = |codes: &[&str]| {
+            status
+                .nodes
+                .iter()
+                .any(|node_status| codes.contains(&node_status.reason_code.as_str()))
+        };
+        let hint = if has_reason_code(&["first_start"]) {
+            format!(
+                "on the node that has the data to keep, run `understudy promote {} --accept first`",
+                self.module
+            )
+        } else if has_reason_code(&["split", "split_serving", "unusable"]) {
+            format!(
+                "see `understudy promote --help` and `understudy log {}`",
+                self.module
+            )
+        } else {
+            format!(
+                "see `understudy status {0}` and `understudy log {0}`",
+                self.module
+            )
+        };
+        Failure::new(
+            kind,
+            format!("{} {}: {summary}", self.kind.verb(), self.module),
+            reason,
+            hint,
+        )
+    }
+
+    fn timeout_error(&self, log_follower: &LogFollower) -> Failure {
+        let summary = format!("{} {} has not completed", self.kind.verb(), self.module);
+        let last = log_follower
+            .last_state_change()
+            .map(|entry| format!("; last state change on {}: {}", entry.node, entry.reason))
+            .unwrap_or_default();
+        let reason = format!(
+            "timed out after {}{last}",
+            humantime::format_duration(self.wait_options.timeout)
+        );
+        Failure::new(
+            FailureKind::TimedOut,
+            summary,
+            reason,
+            format!(
+                "the command continues in the background; see `understudy status {0}` and `understudy log {0}`",
+                self.module
+            ),
+        )
+    }
+
+    fn print_completed(&self, status: &ModuleStatus, started: Instant, global: &Global) {
+        let seconds = started.elapsed().as_secs_f64();
+        if global.json {
+            let nodes: Vec<Value> = status
+                .nodes
+                .iter()
+                .map(|node_status| {
+                    json!({ "node": node_status.node, "state": node_status.state, "readiness": node_status.readiness, "reason": node_status.reason,
+                            "reason_code": node_status.reason_code, "data": node_status.data })
+                })
+                .collect();
+            let verb = self.kind.verb();
+            output::line(
+                &json!({ "schema": output::SCHEMA, "event": "done", "module": self.module, "verb": verb, "nodes": nodes, "seconds": seconds })
+                    .to_string(),
+            );
+        } else {
+            output::line(&format!(
+                "{} ({seconds:.1} s)",
+                render::cluster::summary(status)
+            ));
+        }
+    }
+}
+
+/// Returns the names of the nodes that accepted the command.
+fn accepting_nodes(response: &CommandResponse) -> Vec<String> {
+    response
+        .nodes
+        .iter()
+        .map(|entry| entry.node.clone())
+        .collect()
+}
+
+/// Returns an error if one node did not accept the command. The command remains in effect on the
+/// nodes that did.
+pub fn check_all_accepted(module: &str, response: &CommandResponse) -> EngineResult {
+    let Some(NodeFailure { node, error, verb }) = &response.failed else {
+        return Ok(());
+    };
+    let hint = format!(
+        "the command was applied on {}; when {node} is back, run `understudy {verb} {module} --node {node}`",
+        accepting_nodes(response).join(", ")
+    );
+    Err(Failure::new(
+        FailureKind::Failed,
+        format!("{verb} {module}: {node} did not accept the command"),
+        error,
+        hint,
+    ))
+}
+
+/// Prints the effects that a command would have (`--dry-run`).
+pub fn print_dry_run(module: &str, verb: &str, response: &CommandResponse, global: &Global) {
+    if global.json {
+        output::object(&json!({
+            "event": "dry_run", "module": module, "verb": verb, "nodes": response.nodes, "failed": response.failed,
+            "chain": response.chain, "last_time": response.last_time,
+        }));
+        return;
+    }
+    for entry in &response.nodes {
+        output::line(&output::one_line(&format!(
+            "{module} on {}: expected result: {}",
+            entry.node, entry.effect
+        )));
+    }
+    if let Some(failure) = &response.failed {
+        output::line(&output::one_line(&format!(
+            "{module} on {}: would fail: {}",
+            failure.node, failure.error
+        )));
+    }
+    let log_follower = response
+        .chain
+        .iter()
+        .zip(1..)
+        .map(|(step, number)| format!("{number}. {step}"));
+    for line in log_follower.chain(response.last_time.clone()) {
+        output::line(&output::one_line(&line));
+    }
+}
+
+// Promotions that require `--accept` describe the data that is lost. For `--accept first`, the data
+// of each node is shown before one node becomes the sync source. Choosing a node that appears to
+// have the wrong data also requires `--replace`.
+
+/// Prints the data of both nodes and, if the daemon will accept `target` (default: this node) as
+/// the sync source, the data that is replaced.
+fn print_first_start_report(
+    module: &ModuleStatus,
+    target: Option<&str>,
+    replace: Option<&str>,
+    global: &Global,
+) -> EngineResult {
+    let request = Request::InspectFirstStart {
+        module: module.name.clone(),
+        node: target.map(str::to_owned),
+    };
+    let report: FirstStartReport = node::call(global, &request, node::REQUEST_TIMEOUT)?;
+    let loss = describe_data_loss(Accept::First, module, &report.target, None);
+    if global.json {
+        let mut event = json!(report);
+        event["event"] = json!("loss");
+        event["accept"] = json!("first");
+        event["text"] = json!(loss);
+        output::object(&event);
+        return Ok(());
+    }
+    for entry in &report.sides {
+        let files = entry
+            .has
+            .iter()
+            .flat_map(|data| render::newest_files(&data.newest_files));
+        std::iter::once(format_node_data(entry))
+            .chain(files)
+            .for_each(|line| output::line(&output::one_line(&line)));
+    }
+    if report.doubt.is_none() || replace.is_some() {
+        output::line(&output::one_line(&loss));
+    }
+    Ok(())
+}
+
+/// Formats a one-line summary of the data on one node.
+fn format_node_data(node_data: &NodeDataSummary) -> String {
+    let name = &node_data.node;
+    let Some(data) = &node_data.has else {
+        let reason = node_data.error.as_deref().unwrap_or("no reason given");
+        return format!(
+            "{name}: content unknown ({reason}); any data on it is saved as a conflict copy when {name} becomes secondary"
+        );
+    };
+    let missing: Vec<String> = data
+        .missing
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
+    let missing = if missing.is_empty() {
+        String::new()
+    } else {
+        format!(" ({} does not exist)", missing.join(", "))
+    };
+    if data.files == 0 {
+        return format!("{name}: no files{missing}");
+    }
+    let qualifier = if data.complete { "" } else { "at least " };
+    let newest = data
+        .newest
+        .as_ref()
+        .map(|newest| format!(", last modified {newest}"))
+        .unwrap_or_default();
+    format!(
+        "{name}: {qualifier}{} files, {}{newest}{missing}",
+        data.files,
+        render::format_bytes(data.bytes)
+    )
+}
+
+/// Describes the data that is lost if `target` becomes primary with the given `--accept` override.
+fn describe_data_loss(
+    accept: Accept,
+    module: &ModuleStatus,
+    target: &str,
+    last_sync: Option<&str>,
+) -> String {
+    let target_status = module.on_node(target);
+    let other = module
+        .other_node(target)
+        .map_or("the other node", |node_status| node_status.node.as_str());
+    let directories = match module.directories.as_slice() {
+        [] => "its directories".to_owned(),
+        paths => paths
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect::<Vec<_>>()
+            .join(", "),
+    };
+    // The time of the last state change would understate the age: a restart resets it.
+    let since = last_sync
+        .map(|time| format!(" (at {time} or later)"))
+        .unwrap_or_default();
+    match accept {
+        Accept::First => format!(
+            "{target} is the sync source: {directories} on {other} becomes a copy of it, and the current content on {other} is replaced"
+        ),
+        Accept::Outdated
+            if target_status.is_some_and(|node_status| node_status.reason_code == "may_lag") =>
+        {
+            format!(
+                "the last changes of {other}, flushed ones too: up to {} s and {} a directory if it has died, and all that it wrote \
+             since if it is only cut off; when {other} returns, they are kept aside there (`understudy kept`)",
+                fsrepl::limits::WRITE_BEHIND_AGE.as_secs(),
+                crate::render::format_bytes(fsrepl::limits::WRITE_BEHIND_BYTES)
+            )
+        }
+        Accept::Outdated => format!(
+            "everything that {other} wrote after {target} was last up to date{since}; \
+             when {other} returns, its own changes are kept aside there (`understudy kept`) and its directories become a copy of {target}'s"
+        ),
+        Accept::Inconsistent => format!(
+            "the copy on {target} was never finished, so files are of different moments or missing, and the application \
+             may not start or may find damage; when {other} returns, its own data is kept aside there and its directories become a copy of {target}'s"
+        ),
+        Accept::Split => format!(
+            "what {other} wrote while both nodes went on alone; it is kept aside on {other} (`understudy kept`), \
+             and its directories become a copy of {target}'s"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::api::DataSummary;
+    use serde_json::json;
+
+    #[test]
+    fn formats_node_data_summaries() {
+        let files = DataSummary {
+            files: 12,
+            bytes: 2048,
+            newest: Some("2026-01-02T03:04:05.000Z".into()),
+            ..DataSummary::default()
+        };
+        let empty = DataSummary {
+            complete: true,
+            missing: vec!["/srv/db".into()],
+            ..DataSummary::default()
+        };
+        let node_data =
+            |node: &str, data: Option<DataSummary>, error: Option<&str>| NodeDataSummary {
+                node: node.into(),
+                has: data,
+                error: error.map(str::to_owned),
+            };
+        assert_eq!(
+            format_node_data(&node_data("a", Some(files), None)),
+            "a: at least 12 files, 2.0 KiB, last modified 2026-01-02T03:04:05.000Z"
+        );
+        assert_eq!(
+            format_node_data(&node_data("b", Some(empty), None)),
+            "b: no files (/srv/db does not exist)"
+        );
+        assert!(
+            format_node_data(&node_data("b", None, Some("silent")))
+                .contains("content unknown (silent)")
+        );
+    }
+
+    #[test]
+    fn loss_description_names_nodes_and_lost_data() {
+        let module: ModuleStatus = serde_json::from_value(json!({
+            "name": "db", "directories": ["/srv/db"],
+            "nodes": [{ "node": "a", "since": "2026-11-23T20:00:00Z" }, { "node": "b" }],
+        }))
+        .expect("valid module status");
+        let first = describe_data_loss(Accept::First, &module, "a", None);
+        assert_eq!(
+            first,
+            "a is the sync source: /srv/db on b becomes a copy of it, and the current content on b is replaced"
+        );
+        assert!(
+            describe_data_loss(Accept::Outdated, &module, "a", Some("2026-01-02T03:04:05Z")).contains(
+                "everything that b wrote after a was last up to date (at 2026-01-02T03:04:05Z or later)"
+            )
+        );
+        for accept in [Accept::Outdated, Accept::Inconsistent, Accept::Split] {
+            let text = describe_data_loss(accept, &module, "a", None);
+            assert!(
+                !text.contains("2026") && text.contains("as a conflict copy"),
+                "{text}"
+            );
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Dispatches a module's incoming messages. Those that need a decision go to the controller, and
+//! the others are handled here.
+
+use super::super::mailbox::{AddressOperation, ModuleMessage, Refusal};
+use super::Mirror;
+use crate::arbiter::ArbiterDecision;
+use crate::controller::Input;
+use crate::daemon::mirror;
+use crate::failover::{Command, Event, OnFailure, Phase, Step};
+use crate::heartbeat::Presence;
+use crate::module::application::AppEvent;
+use crate::module::checks::CheckEvent;
+use fsrepl::node::api::{Request, RestoreResponse, SCHEMA};
+use fsrepl::node::change::IdentityChange;
+use fsrepl::node::control;
+use fsrepl::report::{Failure, FailureKind};
+use std::sync::atomic::Ordering::SeqCst;
+
+impl Mirror {
+    pub(super) fn handle_message(&mut self, message: ModuleMessage) {
+        match message {
+            ModuleMessage::Engine(id, engine_event) => self.event(id, engine_event),
+            ModuleMessage::Peer(advertised) => {
+                if self.controller.machine().view().peer.as_ref() != Some(&*advertised) {
+                    self.process_event(Event::Peer(*advertised));
+                }
+            }
+            ModuleMessage::Presence(presence) => {
+                if let Some(pending) = &self.pending_promotion {
+                    pending
+                        .peer_reachable
+                        .store(presence == Presence::Reachable, SeqCst);
+                }
+                self.process_event(Event::Presence(presence));
+            }
+            ModuleMessage::Steady(steady) => self.process_event(Event::Steady(steady)),
+            ModuleMessage::App(event) => self.on_application_event(event),
+            ModuleMessage::Check(event) => self.on_check_event(event),
+            ModuleMessage::PromotionDecided(id, decision) => {
+                self.on_promotion_decided(id, decision)
+            }
+            ModuleMessage::PeerRequest(request, reply) => {
+                if request.from.node == self.peer {
+                    self.consent_reply = Some(reply);
+                    self.process_input(Input::PeerRequest(*request));
+                }
+                // The controller responds synchronously or not at all.
+                self.consent_reply = None;
+            }
+            ModuleMessage::Lease(generation, session, lease_message) => {
+                self.process_input(Input::LeaseMessage((generation, session), lease_message))
+            }
+            ModuleMessage::Quorum(reply, sent_at) => {
+                self.process_input(Input::Quorum(reply.into(), sent_at.elapsed()))
+            }
+            ModuleMessage::Command(command, reply) => {
+                let result = self.run_command(command);
+                if result.is_ok() {
+                    self.status_store.set_desired(&self.module.name, command);
+                }
+                let _ = reply.send(result);
+            }
+            ModuleMessage::DryRun(command, reply) => {
+                drop(reply.send(self.dry_run_command(command)))
+            }
+            ModuleMessage::TransientCommand(command, reply) => {
+                drop(reply.send(self.run_command(command)))
+            }
+            ModuleMessage::RestoreSnapshot(dry_run, reply) => {
+                drop(reply.send(self.restore_snapshot(dry_run)))
+            }
+            ModuleMessage::ConfigFilesChanged(module) => self.module = module,
+            ModuleMessage::Guard(on) => {
+                self.guarded = on;
+                self.guard_units();
+                if on {
+                    self.guard();
+                } else if self.engine.is_none() {
+                    self.disk.unguard();
+                }
+            }
+            ModuleMessage::Drain(_) | ModuleMessage::FarmHeartbeat(..) => {}
+            ModuleMessage::Checks(on) => {
+                self.checks_on = on;
+                self.checks.set_enabled(on);
+                self.client_checks.set_enabled(on);
+                if !on {
+                    self.process_event(Event::ChecksPassed);
+                }
+            }
+            ModuleMessage::AddressLost(cause) => {
+                self.process_event(Event::CheckFailed(cause, OnFailure::Failover))
+            }
+            // Failing to add an address is as serious as failing to start the application. An
+            // address that was not removed is overridden by the node that adds it next.
+            ModuleMessage::AddressScriptFailed(operation, cause) => {
+                let verb = if operation == AddressOperation::Add {
+                    "added"
+                } else {
+                    "removed"
+                };
+                self.status_store.note(
+                    &self.module.name,
+                    &format!("the virtual address could not be {verb}: {cause}"),
+                    "address_failed",
+                );
+                if operation == AddressOperation::Add {
+                    self.process_input(Input::AddressesFailed(cause));
+                }
+            }
+            ModuleMessage::MissingDependency(missing) => self.set_missing_dependency(missing),
+            ModuleMessage::Replaced(notice) => self.process_event(Event::Replaced(notice)),
+            ModuleMessage::PeerReplaced(reply) => drop(reply.send(self.on_peer_replaced())),
+            ModuleMessage::Drift(lines) => self.drift_values = lines,
+            ModuleMessage::Shutdown => {}
+        }
+    }
+
+    fn on_promotion_decided(&mut self, id: u64, decision: ArbiterDecision) {
+        if self
+            .pending_promotion
+            .as_ref()
+            .is_none_or(|pending| pending.id != id)
+        {
+            return;
+        }
+        let input = match decision {
+            ArbiterDecision::Granted { superseded, .. } => Input::Granted(superseded),
+            ArbiterDecision::Refused { reason } => Input::Event(Event::Refused(reason)),
+            ArbiterDecision::SuspendTimeout => Input::Event(Event::SuspendTimeout),
+            ArbiterDecision::Cancelled => return,
+        };
+        self.pending_promotion = None;
+        self.process_input(input);
+    }
+
+    /// Records that the peer's server was replaced. Its previous disk is refused from now on, and
+    /// the new one gets an initial sync.
+    fn on_peer_replaced(&mut self) -> Result<(), Failure> {
+        if self.disk.is_replica() {
+            self.disk.record(
+                &IdentityChange::ReplacePeer,
+                self.engine.is_some(),
+                self.app.is_running(),
+            )?;
+        }
+        self.process_event(Event::PeerReplaced);
+        Ok(())
+    }
+
+    /// Updates the missing dependency. Only changes produce an event, because other checks may also
+    /// require waiting.
+    fn set_missing_dependency(&mut self, missing: Option<String>) {
+        if self.missing_dependency == missing {
+            return;
+        }
+        match &missing {
+            Some(name) => self.process_event(Event::CheckFailed(
+                format!("dependency on {name}"),
+                OnFailure::Wait,
+            )),
+            None => self.process_event(Event::ChecksPassed),
+        }
+        self.missing_dependency = missing;
+    }
+
+    /// Restores the pre-resync snapshot, through the engine if one is running and directly
+    /// otherwise. The node waits for the operator's `--accept` override meanwhile.
+    fn restore_snapshot(&mut self, dry_run: bool) -> Result<RestoreResponse, Failure> {
+        let name = self.module.name.clone();
+        if self.engine.is_some() && self.module.replicate.len() == 1 {
+            return control::call(
+                &self.node.paths.run,
+                &name,
+                &Request::KeptRestore { dry_run },
+                mirror::RESTORE_TIMEOUT,
+            );
+        }
+        if !matches!(
+            self.controller.machine().phase(),
+            Phase::Waiting | Phase::Stopped
+        ) || !self.ensure_application_stopped()
+        {
+            let (cause, hint) = (
+                "the module is neither stopped nor waiting on this node",
+                "see `understudy status`",
+            );
+            return Err(Failure::new(
+                FailureKind::Refused,
+                format!("cannot restore the pre-resync snapshot of {name}"),
+                cause,
+                hint,
+            ));
+        }
+        let result = self.disk.restore_snapshot(dry_run)?;
+        if !dry_run {
+            self.status_store.note(
+                &name,
+                "restored the snapshot from before the interrupted resync",
+                "put_back",
+            );
+            self.process_input(Input::Stored(self.disk.stored()));
+        }
+        if self.guarded {
+            self.guard();
+        }
+        Ok(RestoreResponse {
+            schema: SCHEMA,
+            dry_run,
+            put_back: result,
+        })
+    }
+
+    fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
+        // The file system may have been repaired, remounted or replaced while the module was stopped.
+        let is_stopped = self.controller.machine().phase() == Phase::Stopped;
+        if command == Command::Start && is_stopped && self.engine.is_none() {
+            self.read_disk();
+            self.process_input(Input::Stored(self.disk.stored()));
+        }
+        self.process_event(Event::Command(command));
+        match self.controller.take_refusal() {
+            Some(refusal) => Err(refusal),
+            None => Ok(self.controller.machine().reason().0.to_owned()),
+        }
+    }
+
+    fn dry_run_command(&self, command: Command) -> Result<(String, &'static str), Refusal> {
+        let steps = self.controller.dry_run(self.node.now(), command)?;
+        let describe = |step: &Step| {
+            if step.actions.is_empty() {
+                step.reason.clone()
+            } else {
+                format!("{} ({})", step.reason, step.consequence())
+            }
+        };
+        let descriptions: Vec<String> = steps.iter().map(describe).collect();
+        // A start only begins the search for a role, so its outcome is the last step.
+        let deciding_step = if command == Command::Start {
+            steps.last()
+        } else {
+            steps.first()
+        };
+        Ok(deciding_step.map_or_else(
+            || ("nothing changes".into(), ""),
+            |step| (descriptions.join("; then "), step.reason_code),
+        ))
+    }
+
+    fn on_application_event(&mut self, event: AppEvent) {
+        match &event {
+            AppEvent::Started => self.checks.set_application_running(true),
+            AppEvent::StillHeld(who) => {
+                tracing::error!(
+                    module = self.module.name,
+                    who,
+                    "processes remain after being killed; cutting them off from the directory"
+                );
+            }
+            AppEvent::Stopped | AppEvent::Failed(_) => {}
+        }
+        // The engine is stopped even if some processes could not be killed.
+        self.process_event(event.into_event().unwrap_or(Event::AppStopped));
+    }
+
+    fn on_check_event(&mut self, event: CheckEvent) {
+        match &event {
+            CheckEvent::Failed {
+                name,
+                reason: cause,
+                ..
+            } => {
+                self.status_store.note(
+                    &self.module.name,
+                    &format!("check {name} fails: {cause}"),
+                    "check_failed",
+                );
+            }
+            CheckEvent::Passed { name } => {
+                self.status_store.note(
+                    &self.module.name,
+                    &format!("check {name} passes again"),
+                    "check_passed",
+                );
+            }
+            CheckEvent::WaitCleared => {}
+        }
+        if let Some(event) = event.into_event() {
+            self.process_event(event);
+        }
+    }
+}

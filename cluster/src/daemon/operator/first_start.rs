@@ -1,0 +1,524 @@
+//! Safety check for the first start: summarises the module's directories on each node before one is
+//! chosen as the source.
+//!
+//! Choosing the wrong node loses nothing, because the replaced data becomes a conflict copy, but
+//! the application would start on the wrong data. A source that looks wrong therefore requires
+//! `--replace`. In unclear cases the operator's choice is accepted.
+
+use super::super::node::{ModuleHandle, Node};
+use super::{refused, usage};
+use crate::NodeId;
+use crate::api::{DataSummary, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning};
+use crate::config::ModuleKind;
+use crate::daemon::operator;
+use fsrepl::apply::Exclude;
+use fsrepl::conflict_copy::NewestFiles;
+use fsrepl::report::Failure;
+use std::cmp::Ordering;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The time limit for counting on each node. After that, the counts are lower bounds.
+const COUNT_TIME_LIMIT: Duration = Duration::from_secs(3);
+/// The timeout for the other node, which counts for as long and may be slow to respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum difference for one node's data to count as newer. Clocks differ, and servers are set
+/// up one after the other.
+const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(3600);
+/// Differences below one part in this many are ignored, to allow for logs, caches and another
+/// version's files.
+const TOLERANCE_DIVISOR: u64 = 20;
+
+/// The reason why the chosen source looks wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SourceProblem {
+    Empty,
+    Smaller,
+    Older,
+    NoSpace,
+}
+
+impl SourceProblem {
+    /// Describes the problem. `target` is the chosen source, and `other` would be overwritten.
+    fn describe(self, target: &str, other: &str) -> String {
+        match self {
+            SourceProblem::Empty => format!("{target} has no files, but {other} does"),
+            SourceProblem::Smaller => format!("{target} has less data than {other}"),
+            SourceProblem::Older => {
+                format!("the data on {target} is older than the data on {other}")
+            }
+            SourceProblem::NoSpace => format!(
+                "{other} lacks the free space for both a conflict copy of its own files and a copy of the files on {target}"
+            ),
+        }
+    }
+
+    fn code(self) -> &'static str {
+        match self {
+            SourceProblem::Empty => "empty",
+            SourceProblem::Smaller => "emptier",
+            SourceProblem::Older => "older",
+            SourceProblem::NoSpace => "no_room",
+        }
+    }
+}
+
+/// Compares two counts, each with a flag that it is complete. Returns `Equal` unless one is clearly
+/// smaller.
+fn compare_counts(one: (u64, bool), other: (u64, bool)) -> Ordering {
+    let less = |(count, complete): (u64, bool), than: u64| {
+        complete && count + count / TOLERANCE_DIVISOR < than
+    };
+    match (less(one, other.0), less(other, one.0)) {
+        (true, _) => Ordering::Less,
+        (_, true) => Ordering::Greater,
+        _ => Ordering::Equal,
+    }
+}
+
+/// Returns the reason to doubt `target` as the source, or `None` if it needs no confirmation.
+fn check_source(target: &DataSummary, other: &DataSummary) -> Option<SourceProblem> {
+    if other.files == 0 {
+        return None;
+    }
+    if target.files == 0 && target.complete {
+        return Some(SourceProblem::Empty);
+    }
+    let counts = [
+        compare_counts(
+            (target.files, target.complete),
+            (other.files, other.complete),
+        ),
+        compare_counts(
+            (target.bytes, target.complete),
+            (other.bytes, other.complete),
+        ),
+    ];
+    let (less, more) = (
+        counts.contains(&Ordering::Less),
+        counts.contains(&Ordering::Greater),
+    );
+    let time = |side: &DataSummary| {
+        side.newest
+            .as_ref()
+            .and_then(|newest| humantime::parse_rfc3339(newest).ok())
+    };
+    let older = target.complete
+        && time(target)
+            .zip(time(other))
+            .is_some_and(|(source, theirs)| source + MIN_AGE_DIFFERENCE < theirs);
+    match (less, more) {
+        (true, false) => Some(SourceProblem::Smaller),
+        // A node with clearly more data has been in use, regardless of when.
+        (false, true) => None,
+        _ => older.then_some(SourceProblem::Older),
+    }
+    .or_else(|| (other.free_bytes < target.used_bytes).then_some(SourceProblem::NoSpace))
+}
+
+/// Summarises the files in these directories, omitting the excluded ones.
+fn summarize<'a>(directories: impl Iterator<Item = (&'a Path, &'a [String])>) -> DataSummary {
+    let deadline = Instant::now() + COUNT_TIME_LIMIT;
+    let mut side = DataSummary {
+        complete: true,
+        ..DataSummary::default()
+    };
+    let mut newest = NewestFiles::default();
+    for (root, exclude) in directories {
+        let Ok(top) = fs::metadata(root) else {
+            side.missing.push(root.to_owned());
+            continue;
+        };
+        if side.free_bytes == 0 {
+            side.free_bytes =
+                rustix::fs::statvfs(root).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        }
+        let exclude = Exclude::new(exclude).unwrap_or_default();
+        let mut open = vec![PathBuf::new()];
+        while let Some(dir) = open.pop() {
+            for entry in fs::read_dir(root.join(&dir))
+                .into_iter()
+                .flatten()
+                .flatten()
+            {
+                if Instant::now() > deadline {
+                    side.complete = false;
+                    break;
+                }
+                let path = dir.join(entry.file_name());
+                let is_internal = [".understudy", "lost+found"]
+                    .iter()
+                    .any(|name| path == Path::new(name));
+                let Ok(found) = entry.metadata() else {
+                    continue;
+                };
+                if is_internal || exclude.matches_path(&path) || found.dev() != top.dev() {
+                    continue;
+                }
+                if found.is_dir() {
+                    open.push(path);
+                    continue;
+                }
+                side.files += 1;
+                side.bytes += if found.is_file() { found.len() } else { 0 };
+                side.used_bytes += found.blocks() * 512;
+                newest.observe(&path, found.len(), found.mtime(), found.mtime_nsec() as u32);
+            }
+            if !side.complete {
+                break;
+            }
+        }
+    }
+    side.newest_files = newest.into_files();
+    side.newest = side.newest_files.first().map(|file| file.time.clone());
+    side
+}
+
+/// Summarises this node's data.
+pub fn summarize_local(node: &Node, module: &str) -> Result<DataSummary, Failure> {
+    let module = operator::find_module(node, module)?.module;
+    if module.kind != ModuleKind::Mirror {
+        return Err(refused(
+            format!("cannot inspect the directories of {}", module.name),
+            "it is not a mirror",
+            "specify a mirror module",
+        ));
+    }
+    Ok(summarize(module.replicate.iter().map(|replicate| {
+        (replicate.directory.as_path(), replicate.exclude.as_slice())
+    })))
+}
+
+/// Summarises the data on both nodes, and warns if `target` (by default this node) looks like the
+/// wrong source.
+pub fn inspect(
+    node: &Arc<Node>,
+    module: &str,
+    target: Option<&str>,
+) -> Result<FirstStartReport, Failure> {
+    let handle = operator::find_module(node, module)?;
+    let target = target.map_or(Ok(node.local_id), |name| operator::find_node(node, name))?;
+    let Some(other) = handle.module.nodes.iter().copied().find(|id| *id != target) else {
+        return Err(usage(
+            "cannot compare the nodes",
+            "the module has only one node",
+            "",
+        ));
+    };
+    let request = Request::SummarizeLocalData {
+        module: module.to_owned(),
+    };
+    let query = |id: NodeId| {
+        if id == node.local_id {
+            summarize_local(node, module)
+        } else {
+            operator::call_node_with_timeout(node, id, &request, REQUEST_TIMEOUT)
+        }
+    };
+    // Query both nodes concurrently, because each may take several seconds.
+    let (source, theirs) = std::thread::scope(|scope| {
+        let other_thread = scope.spawn(|| query(other));
+        let source = query(target);
+        (
+            source,
+            other_thread.join().unwrap_or_else(|_| {
+                Err(refused(
+                    "cannot query the other node",
+                    "the query was aborted",
+                    "",
+                ))
+            }),
+        )
+    });
+    let names = [target, other].map(|id| node.cluster.name_of(id).to_owned());
+    let problem = source
+        .as_ref()
+        .ok()
+        .zip(theirs.as_ref().ok())
+        .and_then(|(source, theirs)| check_source(source, theirs));
+    let doubt = problem.map(|problem| SourceWarning {
+        reason: problem.describe(&names[0], &names[1]),
+        reason_code: problem.code().to_owned(),
+    });
+    let side = |(name, result): (&String, Result<DataSummary, Failure>)| match result {
+        Ok(side) => NodeDataSummary {
+            node: name.clone(),
+            has: Some(side),
+            error: None,
+        },
+        Err(failure) => NodeDataSummary {
+            node: name.clone(),
+            has: None,
+            error: Some(failure.reason),
+        },
+    };
+    let sides = names.iter().zip([source, theirs]).map(side).collect();
+    let [target, other] = names;
+    Ok(FirstStartReport {
+        schema: SCHEMA,
+        target,
+        other,
+        sides,
+        doubt,
+    })
+}
+
+/// Refuses a source that looks wrong, unless `replace` names the other node. If replicas exist
+/// already, the module's state machine rejects `--accept first` instead.
+pub fn validate_source(
+    node: &Arc<Node>,
+    handle: &ModuleHandle,
+    target: NodeId,
+    replace: Option<&str>,
+) -> Result<(), Failure> {
+    let module = &handle.module.name;
+    let has_copy = |id: &NodeId| {
+        let other = || {
+            node.status_store
+                .remote_status(*id)
+                .and_then(|other| Some(other.modules.get(module)?.snapshot.clone()))
+        };
+        let status_entry = if *id == node.local_id {
+            node.status_store.local_snapshot(module)
+        } else {
+            other()
+        };
+        status_entry.is_some_and(|status_entry| {
+            status_entry
+                .data
+                .as_deref()
+                .is_some_and(|data| !data.is_empty())
+        })
+    };
+    if handle.module.kind != ModuleKind::Mirror || handle.module.nodes.iter().any(has_copy) {
+        return Ok(());
+    }
+    check_confirmation(
+        module,
+        &inspect(node, module, Some(node.cluster.name_of(target)))?,
+        replace,
+    )
+}
+
+fn check_confirmation(
+    module: &str,
+    FirstStartReport {
+        target,
+        other,
+        doubt,
+        ..
+    }: &FirstStartReport,
+    replace: Option<&str>,
+) -> Result<(), Failure> {
+    let operation = format!("cannot use {target} as the source of {module}");
+    match (doubt, replace) {
+        (_, Some(named)) if named != other => {
+            let reason = format!(
+                "--replace names {named}, but the files that would be replaced are on {other}"
+            );
+            Err(usage(
+                operation,
+                reason,
+                &format!("use `--replace {other}`"),
+            ))
+        }
+        (Some(doubt), None) => {
+            let hint = format!(
+                "if {other} has the correct files, run `understudy promote {module} --node {other} --accept first`; if {target} has them after all, run `understudy promote {module} --node {target} --accept first --replace {other}`"
+            );
+            Err(refused(
+                operation,
+                format!("{}; nothing was changed", doubt.reason),
+                &hint,
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::mailbox::rfc3339;
+    use fsrepl::report::FailureKind;
+    use std::time::SystemTime;
+
+    const DAY: u64 = 86_400;
+
+    fn side(files: u64, bytes: u64, day: u64) -> DataSummary {
+        let newest =
+            (files > 0).then(|| rfc3339(SystemTime::UNIX_EPOCH + Duration::from_secs(day * DAY)));
+        DataSummary {
+            files,
+            bytes,
+            used_bytes: bytes,
+            free_bytes: 1 << 40,
+            newest,
+            complete: true,
+            ..DataSummary::default()
+        }
+    }
+
+    #[test]
+    fn plausible_source_needs_no_confirmation() {
+        let good = side(1000, 1 << 30, 100);
+        for other in [
+            side(0, 0, 0),
+            DataSummary {
+                complete: true,
+                missing: vec!["/srv".into()],
+                ..DataSummary::default()
+            },
+            good.clone(),
+        ] {
+            assert_eq!(check_source(&good, &other), None, "{other:?}");
+        }
+        assert_eq!(
+            check_source(&side(0, 0, 0), &side(0, 0, 0)),
+            None,
+            "both nodes are empty"
+        );
+        // A database in long use, compared with one that the distribution has just initialised.
+        assert_eq!(check_source(&good, &side(900, 40 << 20, 101)), None);
+        // Two freshly initialised databases, created minutes apart.
+        let minutes = |side: DataSummary, minutes: u64| DataSummary {
+            newest: Some(rfc3339(
+                SystemTime::UNIX_EPOCH + Duration::from_secs(100 * DAY + minutes * 60),
+            )),
+            ..side
+        };
+        assert_eq!(
+            check_source(
+                &minutes(side(900, 40 << 20, 0), 0),
+                &minutes(side(901, 41 << 20, 0), 20)
+            ),
+            None
+        );
+    }
+
+    #[test]
+    fn smaller_or_older_source_needs_confirmation() {
+        let good = side(1000, 1 << 30, 100);
+        assert_eq!(
+            check_source(&side(0, 0, 0), &good),
+            Some(SourceProblem::Empty)
+        );
+        assert_eq!(
+            check_source(&side(900, 40 << 20, 101), &good),
+            Some(SourceProblem::Smaller),
+            "newer, but not the one in use"
+        );
+        assert_eq!(
+            check_source(&side(1000, 1 << 30, 98), &good),
+            Some(SourceProblem::Older)
+        );
+        assert_eq!(
+            check_source(&side(2000, 1 << 20, 98), &good),
+            Some(SourceProblem::Older),
+            "more files, fewer bytes"
+        );
+    }
+
+    #[test]
+    fn incomplete_count_is_a_lower_bound() {
+        let (good, partial) = (
+            side(1000, 1 << 30, 100),
+            DataSummary {
+                complete: false,
+                ..side(10, 10, 90)
+            },
+        );
+        assert_eq!(check_source(&partial, &good), None);
+        assert_eq!(
+            check_source(&side(5, 5, 100), &partial),
+            Some(SourceProblem::Smaller)
+        );
+        assert_eq!(check_source(&good, &partial), None);
+    }
+
+    #[test]
+    fn insufficient_free_space_is_reported() {
+        let (good, full) = (
+            side(1000, 1 << 30, 100),
+            DataSummary {
+                free_bytes: 1 << 20,
+                ..side(10, 1000, 1)
+            },
+        );
+        assert_eq!(check_source(&good, &full), Some(SourceProblem::NoSpace));
+    }
+
+    #[test]
+    fn summary_counts_only_replicated_files() {
+        let temp = tempfile::tempdir().unwrap();
+        let at = |path: &str| temp.path().join(path);
+        for path in [
+            "a/b",
+            "cache/big",
+            ".understudy/identity",
+            "lost+found/x",
+            "c",
+        ] {
+            fs::create_dir_all(at(path).parent().unwrap()).unwrap();
+            fs::write(at(path), "four").unwrap();
+        }
+        let exclude = ["/cache".to_owned()];
+        let found = summarize(
+            [
+                (temp.path(), &exclude[..]),
+                (Path::new("/nonexistent/x"), &[]),
+            ]
+            .into_iter(),
+        );
+        assert_eq!((found.files, found.bytes, found.complete), (2, 8, true));
+        assert_eq!(found.missing, [PathBuf::from("/nonexistent/x")]);
+        assert!(found.newest.is_some() && found.free_bytes > 0);
+    }
+
+    #[test]
+    fn doubtful_source_requires_replace_with_the_other_node() {
+        let query = |doubt: Option<&str>, replace| {
+            let doubt = doubt.map(|reason| SourceWarning {
+                reason: reason.into(),
+                reason_code: "empty".into(),
+            });
+            check_confirmation(
+                "db",
+                &FirstStartReport {
+                    schema: SCHEMA,
+                    target: "a".into(),
+                    other: "b".into(),
+                    sides: Vec::new(),
+                    doubt,
+                },
+                replace,
+            )
+        };
+        assert!(
+            query(None, None).is_ok()
+                && query(None, Some("b")).is_ok()
+                && query(Some("a has nothing"), Some("b")).is_ok()
+        );
+        let refused = query(Some("a has nothing"), None).unwrap_err();
+        assert_eq!(refused.kind, FailureKind::Refused);
+        assert!(
+            refused
+                .hint
+                .contains("`understudy promote db --node b --accept first`"),
+            "{refused}"
+        );
+        assert!(
+            refused
+                .hint
+                .contains("`understudy promote db --node a --accept first --replace b`"),
+            "{refused}"
+        );
+        assert_eq!(
+            query(Some("a has nothing"), Some("a")).unwrap_err().kind,
+            FailureKind::Usage
+        );
+    }
+}

@@ -1,0 +1,228 @@
+//! Selects and debounces the state changes that trigger a notification.
+
+use super::{HealthSummary, Level};
+use std::time::{Duration, Instant};
+
+/// How long a state must last before it is reported. A failover or switchover and the short resync
+/// after it thus produce one notification.
+const DEBOUNCE: Duration = Duration::from_secs(10);
+/// The time after which a state that keeps changing is reported as it is at that moment.
+const MAX_DEBOUNCE: Duration = Duration::from_secs(60);
+
+/// The kind of event that a notification reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Incident {
+    /// The module has moved to another node.
+    Moved,
+    /// The module is running, but no node could take over.
+    Unprotected,
+    /// No node is serving the module.
+    Down,
+    /// The module is healthy again.
+    Resolved,
+    /// A test notification.
+    Test,
+}
+
+impl Incident {
+    /// Returns the stable name of the event.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Incident::Moved => "moved",
+            Incident::Unprotected => "unprotected",
+            Incident::Down => "down",
+            Incident::Resolved => "solved",
+            Incident::Test => "test",
+        }
+    }
+
+    /// Returns a one-line title, as used for the subject of a mail.
+    pub fn title(self, module: &str, code: &str) -> String {
+        match self {
+            Incident::Down if code == "both_serve" => {
+                format!("split brain: {module} is running on both nodes")
+            }
+            Incident::Moved => format!("{module} has moved to the other node"),
+            Incident::Unprotected => {
+                format!("{module} is running, but no other node can take over")
+            }
+            Incident::Down => format!("{module} is down"),
+            Incident::Resolved => format!("{module} has recovered"),
+            Incident::Test => "test notification from understudy".into(),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Observation {
+    level: Level,
+    serving_node: String,
+}
+
+/// The last reported state of one module, and the pending change.
+#[derive(Debug)]
+pub struct IncidentDebouncer {
+    reported: Observation,
+    next: Option<(Observation, Instant)>,
+    changed_at: Option<Instant>,
+}
+
+impl Default for IncidentDebouncer {
+    /// The initial state is healthy, so that a healthy start is not reported.
+    fn default() -> IncidentDebouncer {
+        IncidentDebouncer {
+            reported: Observation {
+                level: Level::Ok,
+                serving_node: String::new(),
+            },
+            next: None,
+            changed_at: None,
+        }
+    }
+}
+
+impl IncidentDebouncer {
+    /// Records the current state and returns the incident to report, if any. `serving_node` is
+    /// empty if no node is serving.
+    pub fn observe(
+        &mut self,
+        health: &HealthSummary,
+        serving_node: &str,
+        now: Instant,
+    ) -> Option<Incident> {
+        if self.reported.serving_node.is_empty() {
+            serving_node.clone_into(&mut self.reported.serving_node);
+        }
+        // These states follow an operator's action, so they are not reported.
+        let expected = matches!(health.code.as_str(), "stopped" | "first_start");
+        if expected {
+            self.reported.level = Level::Ok;
+        }
+        let serving_node = if serving_node.is_empty() {
+            &self.reported.serving_node
+        } else {
+            serving_node
+        };
+        let current = Observation {
+            level: health.level,
+            serving_node: serving_node.to_owned(),
+        };
+        if expected || current == self.reported {
+            (self.next, self.changed_at) = (None, None);
+            return None;
+        }
+        let changed_at = *self.changed_at.get_or_insert(now);
+        let since = match &self.next {
+            Some((next, since)) if *next == current => *since,
+            _ => self.next.insert((current.clone(), now)).1,
+        };
+        if now - since < DEBOUNCE && now - changed_at < MAX_DEBOUNCE {
+            return None;
+        }
+        let incident = match current.level {
+            Level::Critical => Incident::Down,
+            _ if current.serving_node != self.reported.serving_node => Incident::Moved,
+            Level::Warning => Incident::Unprotected,
+            Level::Ok => Incident::Resolved,
+        };
+        *self = IncidentDebouncer {
+            reported: current,
+            next: None,
+            changed_at: None,
+        };
+        Some(incident)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Observes the timeline once per second and returns the time and name of each incident.
+    fn run_timeline(timeline: &[(u64, Level, &str, &str)]) -> Vec<(u64, &'static str)> {
+        let (mut debouncer, begin, mut second, mut reported) =
+            (IncidentDebouncer::default(), Instant::now(), 0, Vec::new());
+        for (seconds, level, code, serving_node) in timeline {
+            let health = HealthSummary {
+                level: *level,
+                code: (*code).into(),
+                situation: String::new(),
+                lost: String::new(),
+                next_step: String::new(),
+            };
+            for _ in 0..*seconds {
+                let incident =
+                    debouncer.observe(&health, serving_node, begin + Duration::from_secs(second));
+                reported.extend(incident.map(|incident| (second, incident.as_str())));
+                second += 1;
+            }
+        }
+        reported
+    }
+
+    use Level::{Critical, Ok, Warning};
+
+    #[test]
+    fn failover_and_recovery_are_two_incidents() {
+        let timeline = [
+            (60, Ok, "in_sync", "a"),
+            (3, Critical, "moving", ""),
+            (3600, Warning, "peer_silent", "b"),
+            (30, Warning, "catching_up", "b"),
+            (60, Ok, "in_sync", "b"),
+        ];
+        assert_eq!(run_timeline(&timeline), [(73, "moved"), (3703, "solved")]);
+    }
+
+    #[test]
+    fn switchover_is_reported_once_and_quick_restart_never() {
+        let swap = [
+            (60, Ok, "in_sync", "a"),
+            (1, Critical, "moving", ""),
+            (2, Warning, "catching_up", "b"),
+            (60, Ok, "in_sync", "b"),
+        ];
+        assert_eq!(run_timeline(&swap), [(73, "moved")]);
+        assert_eq!(
+            run_timeline(&[
+                (60, Ok, "in_sync", "a"),
+                (8, Critical, "moving", ""),
+                (60, Ok, "in_sync", "a")
+            ]),
+            []
+        );
+    }
+
+    #[test]
+    fn outage_and_recovery_on_the_same_node_are_reported() {
+        let timeline = [
+            (20, Ok, "in_sync", "a"),
+            (99, Critical, "gave_up", ""),
+            (50, Warning, "catching_up", "a"),
+            (50, Ok, "in_sync", "a"),
+        ];
+        assert_eq!(
+            run_timeline(&timeline),
+            [(30, "down"), (129, "unprotected"), (179, "solved")]
+        );
+    }
+
+    #[test]
+    fn operator_stop_is_ignored_and_flapping_is_reported() {
+        assert_eq!(
+            run_timeline(&[
+                (20, Critical, "first_start", ""),
+                (50, Ok, "in_sync", "a"),
+                (99, Warning, "stopped", "")
+            ]),
+            []
+        );
+        let mut flaps = [
+            (5, Warning, "peer_silent", "a"),
+            (5, Critical, "moving", ""),
+        ]
+        .repeat(10);
+        flaps.insert(0, (20, Ok, "in_sync", "a"));
+        assert_eq!(run_timeline(&flaps)[0], (80, "unprotected"));
+    }
+}

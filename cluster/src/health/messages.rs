@@ -1,0 +1,425 @@
+//! The health summary messages for every state of a module. Each tells an on-call operator what
+//! happened, whether data is lost, and what to do next. `words.snap` shows them with the
+//! placeholders substituted.
+//!
+//! | placeholder | value |
+//! |---|---|
+//! | `{node}`, `{peer}` | the affected node and the other one |
+//! | `{since}` | ` (since 17:44:00 UTC)`, or nothing if the time is unknown |
+//! | `{silent}` | `node2 has been unreachable since 17:43:50 UTC`, or `node2 is unreachable` |
+//! | `{away}` | `; the service was unavailable for 10 s`, if there was an outage |
+//! | `{before}` | `; before that it was unavailable for 10 s`, if there was an outage |
+//! | `{down}` | `no node has served it since 17:43:50 UTC`, or `no node is serving it` |
+//! | `{why}` | the cause of the failure, with the application's last output |
+//! | `{followed}`, `{complete}` | [`STILL_REPLICATING`] and [`NO_DATA_LOST`], where they apply |
+//! | `{lost}` | the known data loss while a node is serving; see [`data_loss_text`] |
+
+use super::Level::{self, Critical, Ok, Warning};
+
+macro_rules! cases {
+    ($(#[$doc:meta])* $($case:ident)*) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Case { $($case),* }
+
+        #[cfg(test)]
+        pub const ALL: &[Case] = &[$(Case::$case),*];
+    };
+}
+
+cases! {
+    /// The overall state of a module, from the operator's point of view.
+    // The module is being served.
+    InSync
+    PeerUnreachable
+    ConnectionLost
+    PeerStopped
+    PeerGaveUp
+    PeerCannotReplicate
+    ResyncBlocked
+    PeerSplit
+    PeerWaits
+    CatchingUp
+    Settling
+    Asynchronous
+    Congested
+    FailoverOff
+    FailedOnPeer
+    OtherConfiguration
+    QuorumAway
+    PeerCannotReachQuorum
+    PeerDaemonGone
+    DaemonGone
+    BothServe
+    // Reported without a daemon.
+    Unsupervised
+    SecondaryUnsupervised
+    // The module is not being served.
+    Stopped
+    StoppedAndUnreachable
+    Moving
+    GaveUp
+    Exhausted
+    CannotStart
+    CheckWaits
+    FirstStart
+    Outdated
+    MayBeOutdated
+    Incomplete
+    Split
+    FenceFailed
+    PromotionWaits
+    NewestStopped
+    Waits
+    // Services and farms, which have no replicated data.
+    Up
+    Drained
+    AllDrained
+    PartlyUp
+    Down
+}
+
+/// The level, stable code, situation, data loss and next step.
+pub type MessageTemplate = (
+    Level,
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static str,
+);
+
+/// Returns the message templates of a case.
+pub fn template_for(case: Case) -> MessageTemplate {
+    match case {
+        Case::InSync => (
+            Ok,
+            "in_sync",
+            "{module} is running on {node}{since}{before}. {peer} is in sync and takes over if {node} fails.",
+            "{lost}",
+            "",
+        ),
+        Case::PeerUnreachable => (
+            Warning,
+            "peer_silent",
+            "{module} is running on {node}{since}. {silent}{away}.",
+            "{lost}",
+            "There is no second copy: check {peer}. It resynchronises automatically when it is back.",
+        ),
+        Case::ConnectionLost => (
+            Warning,
+            "connection_lost",
+            "{module} is running on {node}{since}{before}. It is degraded because the connection to {peer} is lost.",
+            "{lost}",
+            "There is no second copy. If this lasts more than a minute, check {peer} and the network between the nodes.",
+        ),
+        Case::PeerStopped => (
+            Warning,
+            "peer_stopped",
+            "{module} is running on {node}{since}{before}. An operator has stopped it on {peer}.",
+            "{lost}",
+            "There is no second copy. When {peer} is ready to rejoin, run `understudy start {module} --node {peer}`.",
+        ),
+        Case::PeerGaveUp => (
+            Warning,
+            "peer_gave_up",
+            "{module} is running on {node}{since}{before}. {peer} gave up: {why}.",
+            "{lost}",
+            "There is no second copy. Fix the cause on {peer}, then run `understudy reset {module}` and `understudy start {module} --node {peer}`.",
+        ),
+        Case::PeerCannotReplicate => (
+            Warning,
+            "peer_cannot_follow",
+            "{module} is running on {node}{since}{before}. {peer} cannot replicate: {why}.",
+            "{lost}",
+            "There is no second copy. Fix the cause on {peer}; it retries automatically.",
+        ),
+        Case::ResyncBlocked => (
+            Warning,
+            "resync_blocked",
+            "{module} is running on {node}{since}{before}. The resync of {peer} is blocked, so there is no second copy.",
+            "The data on {peer} is unchanged, and may include changes that {node} lacks.",
+            "{peer} reports: {why}.",
+        ),
+        Case::PeerSplit => (
+            Warning,
+            "peer_split",
+            "{module} is running on {node}{since}{before}. Split brain: {peer} has changes that {node} lacks, so it is not replicating.",
+            "Nothing is lost yet. One node's changes must be replaced; they are saved as a conflict copy.",
+            "Compare the data on both nodes. If {node} has the correct data, run `understudy promote {module} --node {node} --accept split`.",
+        ),
+        Case::PeerWaits => (
+            Warning,
+            "peer_waits",
+            "{module} is running on {node}{since}{before}. {peer} is not replicating yet: {why}.",
+            "{lost}",
+            "If this lasts more than a minute, see `understudy log {module} --node {peer}`.",
+        ),
+        Case::CatchingUp => (
+            Warning,
+            "catching_up",
+            "{module} is running on {node}{since}{before}. {peer} is back and is resynchronising.",
+            "{lost}",
+            "No action is needed, but keep {node} running: {peer} cannot take over until the resync completes.",
+        ),
+        Case::Settling => (
+            Warning,
+            "settling",
+            "{module} is running on {node}{since}{before}. {peer} cannot take over yet: {why}.",
+            "{lost}",
+            "If this lasts more than a minute, see `understudy log {module}`.",
+        ),
+        Case::Asynchronous => (
+            Ok,
+            "ahead",
+            "{module} is running on {node}{since}{before}. {peer} replicates with a lag of at most one second (`ack = \"async\"`). If {node} fails, an operator must decide on the failover.",
+            "{lost}",
+            "",
+        ),
+        Case::Congested => (
+            Warning,
+            "congested",
+            "{module} is running on {node}{since}{before}. The application is throttled, because the replication lag of {peer} has reached its limit.",
+            "{lost}",
+            "Unless this is a temporary bulk job, check the link between the nodes and the disk of {peer}.",
+        ),
+        Case::FailoverOff => (
+            Warning,
+            "failover_off",
+            "{module} is running on {node}{since}{before}. Automatic failover is off: if {node} fails, no node takes over.",
+            "{lost}",
+            "To enable it, run `understudy failover on {module}`.",
+        ),
+        Case::FailedOnPeer => (
+            Warning,
+            "failed_there",
+            "{module} is running on {node}{since}{before}. {peer} is in sync but would not take over, because the application failed too often there: {why}.",
+            "{lost}",
+            "Fix the cause on {peer}, then run `understudy reset {module}`.",
+        ),
+        Case::OtherConfiguration => (
+            Warning,
+            "other_configuration",
+            "{module} is running on {node}{since}{before}. {peer} is in sync, but would run the module with a different configuration than {node}.",
+            "{lost}",
+            "Apply the configuration on {peer}: run `understudy stop {module} --node {peer}`, then `understudy reload` on that node, then `understudy start {module} --node {peer}`. If the files differ, run `understudy config push` first.",
+        ),
+        Case::QuorumAway => (
+            Warning,
+            "quorum_away",
+            "{module} is running on {node}{since}{before}. {peer} is in sync but may not take over while {quorum} is unreachable.",
+            "{lost}",
+            "Restore {quorum}. Until then, keep {node} running.",
+        ),
+        Case::PeerCannotReachQuorum => (
+            Warning,
+            "cannot_ask",
+            "{module} is running on {node}{since}{before}. {peer} is in sync but would not take over: {why}.",
+            "{lost}",
+            "On {peer}, check the quorum's address, any firewall in between, and the files named in [quorum] of cluster.toml. Until this is fixed, keep {node} running.",
+        ),
+        Case::PeerDaemonGone => (
+            Warning,
+            "peer_daemon_gone",
+            "{module} is running on {node}{since}{before}. {peer} still receives every change, but it would not take over because its daemon does not respond.",
+            "{lost}",
+            "Run `systemctl start understudy` on {peer}.",
+        ),
+        Case::DaemonGone => (
+            Warning,
+            "daemon_gone",
+            "{module} is running on {node} without supervision, because the daemon there does not respond. If the application fails, it is neither restarted nor failed over.",
+            "{followed}",
+            "Run `systemctl start understudy` on {node}. This does not interrupt {module}.",
+        ),
+        Case::Unsupervised => (
+            Warning,
+            "daemon_gone",
+            "{module} is running on this node without supervision, because the daemon is not running. If the application fails, it is neither restarted nor failed over.",
+            "",
+            "Run `systemctl start understudy`. This does not interrupt {module}.",
+        ),
+        Case::SecondaryUnsupervised => (
+            Warning,
+            "daemon_gone",
+            "This node receives every change of {module}, but it would not take over because its daemon is not running.",
+            "",
+            "Run `systemctl start understudy`.",
+        ),
+        Case::BothServe => (
+            Critical,
+            "both_serve",
+            "Split brain: {module} is running on both nodes, and each has changes that the other lacks.",
+            "Nothing is lost yet. One node's changes must be replaced; they are saved as a conflict copy.",
+            "Compare the data on both nodes, then promote the node whose changes you want to keep: `understudy promote {module} --node {node} --accept split`.",
+        ),
+
+        Case::Stopped => (
+            Warning,
+            "stopped",
+            "{module} has been stopped on all nodes by an operator.",
+            "{complete}",
+            "To start it, run `understudy start {module}`.",
+        ),
+        Case::StoppedAndUnreachable => (
+            Critical,
+            "stopped_and_silent",
+            "{module} is down: {down}. {silent}, and an operator has stopped the module on {node}.",
+            "Nothing is lost, provided that {peer} comes back.",
+            "If {node} has the newest data, run `understudy start {module} --node {node}`. Otherwise bring {peer} back.",
+        ),
+        Case::Moving => (
+            Critical,
+            "moving",
+            "{module} is temporarily unavailable. {node} reports: {why}.",
+            "{complete}",
+            "Wait a moment. To follow the progress, run `understudy log {module} --follow`.",
+        ),
+        Case::GaveUp => (
+            Critical,
+            "gave_up",
+            "{module} is down: {down}. {node} gave up: {why}.",
+            "{complete}",
+            "Fix the cause, then run `understudy reset {module}` and `understudy start {module} --node {node}`.",
+        ),
+        Case::Exhausted => (
+            Critical,
+            "exhausted",
+            "{module} is down: {down}. The application failed too often on {node}: {why}.",
+            "{complete}",
+            "Fix the cause, then run `understudy reset {module}`. The module then starts automatically.",
+        ),
+        Case::CannotStart => (
+            Critical,
+            "cannot_start",
+            "{module} is down: {down}. {node} cannot start it: {why}.",
+            "{complete}",
+            "Fix the cause on {node}; it retries automatically.",
+        ),
+        Case::CheckWaits => (
+            Critical,
+            "check_waits",
+            "{module} is down: {down}. A failing check has suspended it: {why}.",
+            "{complete}",
+            "Fix the cause of the failing check, and {module} starts automatically. To start it regardless, run `understudy checks off {module}`.",
+        ),
+        Case::FirstStart => (
+            Critical,
+            "first_start",
+            "{module} has never run, because no node has been chosen as the source of the initial data.",
+            "",
+            "Run `understudy promote {module} --accept first` on the node that has the correct data. The other node's directory becomes a copy of it.",
+        ),
+        Case::Outdated => (
+            Critical,
+            "outdated",
+            "{module} is down: {down}. {silent}, and {peer} has the newest data. {node} does not start on its outdated copy.",
+            "Nothing is lost, provided that {peer} comes back.",
+            "Bring {peer} back, and {module} starts automatically. Only if that node is permanently lost, run `understudy promote {module} --node {node} --accept outdated`, which gives up its newest changes.",
+        ),
+        Case::MayBeOutdated => (
+            Critical,
+            "may_be_outdated",
+            "{module} is down: {down}. {silent} and may have newer data, so {node} does not start.",
+            "Nothing is lost, provided that {peer} comes back.",
+            "Bring {peer} back, and {module} starts automatically. Only if that node is permanently lost, run `understudy promote {module} --node {node} --accept outdated`, which gives up any changes that only {peer} has.",
+        ),
+        Case::Incomplete => (
+            Critical,
+            "incomplete",
+            "{module} is down: {down}. The copy on {node} is unusable, because its resync did not complete.",
+            "Nothing is lost, provided that {peer} comes back.",
+            "Bring {peer} back, and {module} starts automatically. If that node is permanently lost, restore the pre-resync snapshot with `understudy kept {module} restore --node {node}`, then run `understudy promote {module} --node {node} --accept outdated`.",
+        ),
+        Case::Split => (
+            Critical,
+            "split",
+            "{module} is down: {down}. Split brain: each node has changes that the other lacks.",
+            "Nothing is lost yet. One node's changes must be replaced; they are saved as a conflict copy.",
+            "Compare the data on both nodes, then promote the node whose changes you want to keep: `understudy promote {module} --node NODE --accept split`.",
+        ),
+        Case::FenceFailed => (
+            Critical,
+            "fence_failed",
+            "{module} accepts no writes. On {node}, {why}.",
+            "{node} acknowledges nothing until {peer} is fenced or reachable again.",
+            "Repair the network or the fence device; fencing is retried automatically. If you have verified that {peer} is powered off, run `understudy fence confirm {peer}` on {node}.",
+        ),
+        Case::PromotionWaits => (
+            Critical,
+            "promotion_waits",
+            "{module} is down: {down}. {silent}, and {node} does not take over because automatic failover is off.",
+            "Nothing is lost, provided that {peer} comes back.",
+            "Bring {peer} back, or fail over to {node} with `understudy promote {module} --node {node}`.",
+        ),
+        Case::NewestStopped => (
+            Critical,
+            "newest_stopped",
+            "{module} is down: {down}. {peer} has the newest data but is stopped, and {node} does not start on its outdated copy.",
+            "Nothing is lost: the newest data is on {peer}.",
+            "Run `understudy start {module} --node {peer}`.",
+        ),
+        Case::Waits => (
+            Critical,
+            "waits",
+            "{module} is down: {down}. {node} reports: {why}.",
+            "{complete}",
+            "If this lasts more than a minute, see `understudy log {module}`.",
+        ),
+
+        Case::Up => (Ok, "up", "{module} is running on {nodes}.", "", ""),
+        Case::Drained => (
+            Warning,
+            "drained",
+            "{module} is running on {nodes}. {node} is drained and accepts no new clients.",
+            "",
+            "To send it clients again, run `understudy undrain {module} --node {node}`.",
+        ),
+        Case::AllDrained => (
+            Critical,
+            "all_drained",
+            "No server of {module} is ready for new clients. {why}.",
+            "",
+            "To send clients to {node} again, run `understudy undrain {module} --node {node}`.",
+        ),
+        Case::PartlyUp => (
+            Warning,
+            "partly_up",
+            "{module} is running on {nodes}, but not on all of its nodes: {why}.",
+            "",
+            "See `understudy log {module} --node {node}`.",
+        ),
+        Case::Down => (
+            Critical,
+            "down",
+            "{module} is down: {down}. {why}.",
+            "",
+            "Fix the cause, then run `understudy reset {module}` and `understudy start {module}`.",
+        ),
+    }
+}
+
+/// Returns the text of `{lost}`. `had_all_writes` is true if the node had all acknowledged writes
+/// when it became primary. `no_split_brain` is true if the peer cannot also have continued.
+pub fn data_loss_text(had_all_writes: Option<bool>, no_split_brain: bool) -> &'static str {
+    match (had_all_writes, no_split_brain) {
+        (Some(true), true) => "No acknowledged writes were lost.",
+        (Some(true), false) => {
+            "No acknowledged writes were lost. (If {peer} is partitioned and still serving clients, its changes are saved as a conflict copy when it reconnects.)"
+        }
+        (Some(false), _) => {
+            "Changes may be missing: an operator promoted {node} without the newest data."
+        }
+        (None, _) => "",
+    }
+}
+
+/// The text of `{lost}` if a conflict copy was created since the service started. Writes
+/// acknowledged on that node are not in the served data.
+pub const CONFLICT_COPY_CREATED: &str = "Data that differed between the nodes was saved as a conflict copy: `understudy kept {module}` shows where, and how to use it.";
+
+/// The text of `{followed}`: the primary's daemon is down, but the secondary is in sync and still
+/// connected.
+pub const STILL_REPLICATING: &str = "No data is being lost: {peer} still receives every change.";
+
+/// The text of `{complete}`: both nodes are reachable, and one has complete data.
+pub const NO_DATA_LOST: &str = "No acknowledged writes were lost.";

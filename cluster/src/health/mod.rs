@@ -1,0 +1,753 @@
+//! The health summary of a module, shared by the command line, monitoring, notifications and the
+//! JSON output.
+//!
+//! It is a pure function of the status that all nodes report. It is informational only and never
+//! affects failover decisions. The message templates are in `messages.rs`.
+
+pub mod incidents;
+mod messages;
+pub mod preview;
+pub mod snapshot;
+#[cfg(test)]
+mod tests;
+
+use crate::api::status::{CanFailOver, ClusterStatus, ModuleOnNode, ModuleStatus, QuorumStatus};
+pub use crate::api::status::{Finding, HealthSummary, Level};
+use crate::failover::FailedComponent;
+use messages::Case;
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+
+/// Returns the health summary of a module.
+pub fn evaluate(module: &ModuleStatus, quorum: &QuorumStatus, now: SystemTime) -> HealthSummary {
+    let (case, node, peer) = if module.is_mirror() {
+        classify_mirror(module)
+    } else {
+        classify_unreplicated(module)
+    };
+    MessageRenderer {
+        module,
+        quorum,
+        node,
+        peer,
+        now,
+    }
+    .render(case)
+}
+
+/// Returns the health summary for a node whose daemon is not running while the module's engine
+/// still is.
+pub fn evaluate_without_daemon(module: &str, is_serving: bool) -> HealthSummary {
+    let module = ModuleStatus {
+        name: module.to_owned(),
+        ..ModuleStatus::default()
+    };
+    let case = if is_serving {
+        Case::Unsupervised
+    } else {
+        Case::SecondaryUnsupervised
+    };
+    MessageRenderer {
+        module: &module,
+        quorum: &QuorumStatus::default(),
+        node: None,
+        peer: None,
+        now: SystemTime::UNIX_EPOCH,
+    }
+    .render(case)
+}
+
+type Classification<'a> = (Case, Option<&'a ModuleOnNode>, Option<&'a ModuleOnNode>);
+
+fn classify_mirror(module: &ModuleStatus) -> Classification<'_> {
+    let is_blocked = |on: &&ModuleOnNode| on.reachable && on.reason_code == "fence_failed";
+    if let Some(node) = module.nodes.iter().find(is_blocked) {
+        return (Case::FenceFailed, Some(node), module.other_node(&node.node));
+    }
+    let serving: Vec<&ModuleOnNode> = module.nodes.iter().filter(|on| on.is_serving()).collect();
+    match serving.as_slice() {
+        [node] => {
+            let peer = module.other_node(&node.node);
+            (
+                peer.map_or(Case::PeerWaits, |peer| classify_served(module, node, peer)),
+                Some(node),
+                peer,
+            )
+        }
+        [node, peer, ..] => (Case::BothServe, Some(node), Some(peer)),
+        [] => classify_unserved(module),
+    }
+}
+
+fn classify_served(module: &ModuleStatus, node: &ModuleOnNode, peer: &ModuleOnNode) -> Case {
+    let failover = &module.can_fail_over;
+    match peer.state.as_str() {
+        // A connected engine proves that the peer's host is alive.
+        _ if !peer.reachable && node.session == Some(true) => Case::PeerDaemonGone,
+        _ if !peer.reachable => Case::PeerUnreachable,
+        _ if peer.has_given_up() => Case::PeerGaveUp,
+        // The peer's daemon has just started.
+        "STOP" if peer.reason_code == "unknown" => Case::PeerWaits,
+        "STOP" => Case::PeerStopped,
+        _ if matches!(peer.reason_code.as_str(), "split" | "unrelated") => Case::PeerSplit,
+        _ if peer.reason_code == fsrepl::node::api::RESYNC_BLOCKED => Case::ResyncBlocked,
+        _ if peer.reason_code == "exhausted" => Case::FailedOnPeer,
+        "SECOND" if failover.reason_code == "other_configuration" => Case::OtherConfiguration,
+        _ if !peer.is_ready() && peer.trouble.is_some() => Case::PeerCannotReplicate,
+        "SECOND" if !peer.is_ready() => Case::CatchingUp,
+        "SECOND"
+            if node.congestion.is_some() && (failover.now || failover.reason_code == "may_lag") =>
+        {
+            Case::Congested
+        }
+        "SECOND" if failover.reason_code == "may_lag" => Case::Asynchronous,
+        "SECOND" if !module.failover || failover.reason_code == "failover_off" => Case::FailoverOff,
+        "SECOND" if failover.now => Case::InSync,
+        "SECOND" if node.state == "ALONE" => Case::ConnectionLost,
+        "SECOND" if failover.reason_code == "quorum_away" => Case::QuorumAway,
+        "SECOND" if failover.reason_code == CanFailOver::CANNOT_REQUEST => {
+            Case::PeerCannotReachQuorum
+        }
+        "SECOND" => Case::Settling,
+        _ => Case::PeerWaits,
+    }
+}
+
+fn classify_unserved(module: &ModuleStatus) -> Classification<'_> {
+    let pair = |case: Case, node: &'_ ModuleOnNode| -> Option<(Case, String)> {
+        Some((case, node.node.clone()))
+    };
+    let found = module
+        .nodes
+        .iter()
+        .filter(|on| on.reachable)
+        .filter_map(|on| {
+            let other = module.other_node(&on.node);
+            let unreachable = other.is_none_or(|other| !other.reachable);
+            let stopped = other.is_some_and(|other| other.reachable && other.state == "STOP");
+            match on.reason_code.as_str() {
+                // This node still receives the peer's writes, so the peer is serving although its
+                // daemon does not respond.
+                _ if unreachable && on.state == "SECOND" && on.session == Some(true) => {
+                    pair(Case::DaemonGone, other?)
+                }
+                _ if on.has_given_up() => pair(Case::GaveUp, on),
+                _ if on.state == "STOP" => None,
+                _ if on.is_in_transition() && on.state != "SECOND" => pair(Case::Moving, on),
+                "exhausted" => pair(Case::Exhausted, on),
+                "check_waits" => pair(Case::CheckWaits, on),
+                "first_start" => pair(Case::FirstStart, on),
+                "split" | "unrelated" => pair(Case::Split, on),
+                "outdated" | "refused" if unreachable => pair(Case::Outdated, on),
+                "right_at_peer" | "power_cut" | "secondary_waits" | "may_lag"
+                | "consent_needed"
+                    if unreachable =>
+                {
+                    pair(Case::MayBeOutdated, on)
+                }
+                "inconsistent" | "unusable" => pair(Case::Incomplete, on),
+                "failover_off" => pair(Case::PromotionWaits, on),
+                "peer_unwilling" if stopped => pair(Case::NewestStopped, on),
+                _ if on.trouble.is_some() => pair(Case::CannotStart, on),
+                _ => pair(Case::Waits, on),
+            }
+        });
+    // Report conditions that need an operator before those that resolve themselves, and causes
+    // before their consequences.
+    let rank = |case: Case| match case {
+        Case::DaemonGone => 0,
+        Case::Moving => 1,
+        Case::GaveUp | Case::Exhausted => 2,
+        Case::CannotStart | Case::CheckWaits => 3,
+        Case::Waits => 5,
+        _ => 4,
+    };
+    match found.min_by_key(|(case, _)| rank(*case)) {
+        Some((case, name)) => (case, module.on_node(&name), module.other_node(&name)),
+        None if module.nodes.iter().all(|on| on.state == "STOP") => (Case::Stopped, None, None),
+        None => {
+            let unreachable = module.nodes.iter().find(|on| !on.reachable);
+            (
+                Case::StoppedAndUnreachable,
+                unreachable.and_then(|unreachable| module.other_node(&unreachable.node)),
+                unreachable,
+            )
+        }
+    }
+}
+
+fn classify_unreplicated(module: &ModuleStatus) -> Classification<'_> {
+    let is_drained = |on: &&ModuleOnNode| on.reason_code == "drained";
+    let drained = module.nodes.iter().find(is_drained);
+    let idle = module
+        .nodes
+        .iter()
+        .find(|on| !on.is_serving() && !is_drained(on));
+    match (module.nodes.iter().any(ModuleOnNode::is_serving), idle) {
+        (false, _) if drained.is_some() => (Case::AllDrained, drained, None),
+        (true, None) if drained.is_some() => (Case::Drained, drained, None),
+        (_, None) => (Case::Up, module.nodes.first(), None),
+        (true, idle) => (Case::PartlyUp, idle, None),
+        (false, _)
+            if module
+                .nodes
+                .iter()
+                .all(|on| on.state == "STOP" && !on.has_given_up()) =>
+        {
+            (Case::Stopped, None, None)
+        }
+        (false, idle) => (Case::Down, idle, None),
+    }
+}
+
+/// Substitutes names, times and reasons into the message templates.
+struct MessageRenderer<'a> {
+    module: &'a ModuleStatus,
+    quorum: &'a QuorumStatus,
+    node: Option<&'a ModuleOnNode>,
+    peer: Option<&'a ModuleOnNode>,
+    now: SystemTime,
+}
+
+impl MessageRenderer<'_> {
+    fn render(&self, case: Case) -> HealthSummary {
+        let (level, code, situation, lost, next_step) = messages::template_for(case);
+        let [situation, lost, next_step] =
+            [situation, lost, next_step].map(|text| self.expand(text, case));
+        HealthSummary {
+            level,
+            code: code.to_owned(),
+            situation,
+            lost,
+            next_step,
+        }
+    }
+
+    fn expand(&self, text: &str, case: Case) -> String {
+        let name = |on: Option<&ModuleOnNode>| {
+            on.map_or("the other node", |on| on.node.as_str())
+                .to_owned()
+        };
+        let service = self
+            .node
+            .and_then(|on| on.service.clone())
+            .unwrap_or_default();
+        // Split brain is ruled out if the peer is reachable, or if a witness allows only one node
+        // to continue.
+        let no_split_brain = ["witness", "etcd"]
+            .iter()
+            .any(|kind| self.quorum.kind.eq_ignore_ascii_case(kind))
+            || self.peer.is_none_or(|peer| peer.reachable);
+        let all = &self.module.nodes;
+        // Acknowledged but unflushed writes are lost if both nodes lose power.
+        let is_intact = |on: &ModuleOnNode| on.reachable && on.reason_code != "power_cut";
+        let complete = all.iter().all(is_intact)
+            && all.iter().any(|on| on.data.as_deref() == Some("uptodate"));
+        let quorum = if self.quorum.description.is_empty() {
+            "the quorum"
+        } else {
+            &self.quorum.description
+        };
+        // A peer that became unreachable only afterwards did not cause the outage.
+        let since = |text: &str| humantime::parse_rfc3339(text).ok();
+        let silent = self
+            .peer
+            .and_then(|peer| since(peer.silent_since.as_deref()?));
+        let caused = silent
+            .zip(since(&service.since))
+            .is_some_and(|(silent, began)| silent <= began);
+        let later = |(kept, began): (SystemTime, SystemTime)| kept >= began;
+        let has_conflict_copy = self.module.kept.iter().any(|tree| {
+            since(&tree.time)
+                .zip(since(&service.since))
+                .is_some_and(later)
+        });
+        let lost = if has_conflict_copy {
+            messages::CONFLICT_COPY_CREATED
+        } else {
+            messages::data_loss_text(service.had_all_acked_writes, no_split_brain)
+        };
+        let mut text = text
+            .replace("{lost}", lost)
+            .replace(
+                "{followed}",
+                if self
+                    .peer
+                    .is_some_and(|peer| peer.data.as_deref() == Some("uptodate"))
+                {
+                    messages::STILL_REPLICATING
+                } else {
+                    ""
+                },
+            )
+            .replace(
+                "{complete}",
+                if complete { messages::NO_DATA_LOST } else { "" },
+            )
+            .replace(
+                "{since}",
+                &self
+                    .format_time(&service.since)
+                    .map_or_else(String::new, |time| format!(" (since {time})")),
+            )
+            .replace(
+                "{away}",
+                &format_outage(
+                    service.downtime_seconds.filter(|_| caused),
+                    "; the service was unavailable for",
+                ),
+            )
+            .replace(
+                "{before}",
+                &format_outage(
+                    service.downtime_seconds,
+                    "; before that it was unavailable for",
+                ),
+            )
+            .replace("{silent}", &self.describe_unreachable_peer())
+            .replace("{down}", &self.describe_outage())
+            .replace("{quorum}", quorum)
+            .replace("{nodes}", &self.list_serving_nodes())
+            .replace("{module}", &self.module.name)
+            .replace("{node}", &name(self.node))
+            .replace("{peer}", &name(self.peer));
+        // Substitute this last, because text from other sources may contain braces.
+        if text.contains("{why}") {
+            text = text.replace("{why}", &self.failure_reason(case));
+        }
+        text
+    }
+
+    /// Returns the reason reported by the affected node.
+    fn failure_reason(&self, case: Case) -> String {
+        let about_peer = matches!(
+            case,
+            Case::PeerGaveUp
+                | Case::ResyncBlocked
+                | Case::PeerCannotReplicate
+                | Case::PeerWaits
+                | Case::FailedOnPeer
+        )
+        .then_some(self.peer)
+        .flatten();
+        let Some(on) = about_peer.or(self.node) else {
+            return "the other node has no copy".into();
+        };
+        let failure = match &on.trouble {
+            _ if matches!(case, Case::Settling | Case::PeerCannotReachQuorum) => {
+                return self.module.can_fail_over.reason.clone();
+            }
+            _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
+                return self.describe_idle_nodes();
+            }
+            Some(failure)
+                if !matches!(case, Case::Moving | Case::FenceFailed | Case::ResyncBlocked) =>
+            {
+                failure
+            }
+            _ => return on.reason.clone(),
+        };
+        // The application's output is irrelevant to a failure of the replica.
+        let output = on.application_output.as_deref().filter(|output| {
+            failure.component != FailedComponent::Copy && !failure.reason.contains(output)
+        });
+        match output {
+            Some(output) => format!(
+                "{}. Last output: \"{}\"",
+                failure.reason.trim_end_matches('.'),
+                output.trim_end_matches('.')
+            ),
+            None => failure.reason.trim_end_matches('.').to_owned(),
+        }
+    }
+
+    fn describe_idle_nodes(&self) -> String {
+        let idle = self.module.nodes.iter().filter(|on| !on.is_serving());
+        idle.map(|on| format!("{}: {}", on.node, on.reason))
+            .collect::<Vec<_>>()
+            .join("; ")
+    }
+
+    fn list_serving_nodes(&self) -> String {
+        let serving = self.module.nodes.iter().filter(|on| on.is_serving());
+        serving
+            .map(|on| on.node.as_str())
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+
+    fn describe_unreachable_peer(&self) -> String {
+        let Some(peer) = self.peer else {
+            return "The other node is unreachable".into();
+        };
+        match peer
+            .silent_since
+            .as_deref()
+            .and_then(|since| self.format_time(since))
+        {
+            Some(time) => format!("{} has been unreachable since {time}", peer.node),
+            None => format!("{} is unreachable", peer.node),
+        }
+    }
+
+    fn describe_outage(&self) -> String {
+        let since = self
+            .module
+            .served_until
+            .as_deref()
+            .and_then(|since| self.format_time(since));
+        since.map_or_else(
+            || "no node is serving it".into(),
+            |since| format!("no node has served it since {since}"),
+        )
+    }
+
+    /// Formats a time as in the log, omitting the date if it is today.
+    fn format_time(&self, text: &str) -> Option<String> {
+        let time = humantime::parse_rfc3339(text).ok()?;
+        let [text, today] =
+            [time, self.now].map(|time| humantime::format_rfc3339_seconds(time).to_string());
+        let (date, clock) = text.trim_end_matches('Z').split_once('T')?;
+        Some(if today.starts_with(date) {
+            format!("{clock} UTC")
+        } else {
+            format!("{date} {clock} UTC")
+        })
+    }
+}
+
+/// The shortest outage that is mentioned, in seconds.
+const MIN_REPORTED_OUTAGE_SECS: f64 = 0.5;
+
+fn format_outage(seconds: Option<f64>, prefix: &str) -> String {
+    let Some(seconds) = seconds.filter(|seconds| *seconds >= MIN_REPORTED_OUTAGE_SECS) else {
+        return String::new();
+    };
+    match seconds.round().max(1.0) as u64 {
+        seconds @ ..120 => format!("{prefix} {seconds} s"),
+        seconds @ ..7200 => format!("{prefix} {} min", seconds / 60),
+        seconds => format!("{prefix} {} h", seconds / 3600),
+    }
+}
+
+// Findings: problems that the health summaries do not cover, for `status` and for monitoring.
+
+/// Collects findings.
+#[derive(Default)]
+struct Findings {
+    module: String,
+    found: Vec<Finding>,
+}
+
+impl Findings {
+    fn warn(&mut self, code: &str, text: String) {
+        self.found.push(Finding {
+            level: Level::Warning,
+            code: code.to_owned(),
+            module: self.module.clone(),
+            text,
+        });
+    }
+}
+
+/// Returns all findings for the cluster.
+pub fn findings(status: &ClusterStatus) -> Vec<Finding> {
+    let mut found = Findings::default();
+    for module in &status.modules {
+        found.module.clone_from(&module.name);
+        check_module(module, &mut found);
+    }
+    found.module.clear();
+    check_quorum_configured(status, &mut found);
+    status.warnings.iter().for_each(|warning| {
+        found.warn(&warning.code, format!("{}: {}", status.node, warning.text))
+    });
+    check_nodes(status, &mut found);
+    found.found
+}
+
+fn check_module(module: &ModuleStatus, found: &mut Findings) {
+    let name = &module.name;
+    check_config_digests(module, found);
+    check_engine_versions(module, found);
+    check_drift(module, found);
+    if !module.kept.is_empty() {
+        let mut nodes: Vec<&str> = module
+            .kept
+            .iter()
+            .filter_map(|tree| tree.node.as_deref())
+            .collect();
+        nodes.dedup();
+        let location = if nodes.is_empty() {
+            String::new()
+        } else {
+            format!(" on {}", nodes.join(" and "))
+        };
+        let size: u64 = module.kept.iter().map(|tree| tree.bytes).sum();
+        let count = if module.kept.len() == 1 {
+            "one copy".to_owned()
+        } else {
+            format!("{} copies", module.kept.len())
+        };
+        let size = format_bytes(size);
+        let text = format!(
+            "{name} has conflict copies{location}: {count}, {size}; `understudy kept {name}` shows how to use or remove them"
+        );
+        found.warn("kept", text);
+    }
+    // If no node is serving, the health summary reports that, and the remaining findings would only
+    // be its consequences.
+    if !module.nodes.iter().any(ModuleOnNode::is_serving) {
+        return;
+    }
+    if !module.checks_on {
+        found.warn(
+            "checks_off",
+            format!(
+                "the checks of {name} are disabled: enable them with `understudy checks on {name}`"
+            ),
+        );
+    }
+    for check in module.checks.iter().filter(|check| check.ok == Some(false)) {
+        let location = check
+            .node
+            .as_ref()
+            .map(|node| format!(" on {node}"))
+            .unwrap_or_default();
+        found.warn(
+            "check_fails",
+            format!(
+                "check {} of {name} is failing{location}: {}",
+                check.name,
+                check.output.as_deref().unwrap_or("no output")
+            ),
+        );
+    }
+    for on in module.nodes.iter().filter(|on| on.reachable) {
+        for cause in &on.unreached {
+            let text = format!(
+                "{name} is running, but {} cannot reach it as a client would: {cause}. Check the addresses on which the application listens, and the firewalls",
+                on.node
+            );
+            // The primary cannot reach the application at that address either.
+            let fails_locally_too = module.checks.iter().any(|check| check.ok == Some(false));
+            let level = if fails_locally_too {
+                Level::Critical
+            } else {
+                Level::Warning
+            };
+            found.found.push(Finding {
+                level,
+                code: "unreached".into(),
+                module: name.clone(),
+                text,
+            });
+        }
+    }
+    for address in module
+        .virtual_ips
+        .iter()
+        .filter(|address| address.node.is_none())
+    {
+        found.warn(
+            "address_nowhere",
+            format!(
+                "virtual address {} of {name} is not assigned to any node",
+                address.address
+            ),
+        );
+    }
+    if let Some(count) = module.nodes.iter().find_map(|on| on.unrepaired_differences) {
+        found.warn(
+            "copies_differ",
+            format!(
+                "the copies of {name} differ (differences found by the last verify: {count}), and \
+                 either may be the damaged one; choose the source with `understudy verify {name} \
+                 --repair --source NODE`"
+            ),
+        );
+    }
+    let snapshots = [&module.consistent, &module.peer_consistent];
+    if let Some(reason) = snapshots
+        .into_iter()
+        .find_map(|snapshot| snapshot.as_ref()?.reason.as_ref())
+    {
+        found.warn(
+            "state_given_up",
+            format!(
+                "the secondary of {name} has no pre-resync snapshot: {reason}. Until the resync \
+                 completes, the primary holds the only usable copy"
+            ),
+        );
+    }
+    if let Some(failure) = module.farm.as_ref().and_then(|farm| farm.trouble.as_ref()) {
+        found.warn(
+            "farm_trouble",
+            format!("farm {name} reports a problem: {failure}"),
+        );
+    }
+}
+
+/// Reports drift between the nodes, so that it is fixed before a failover exposes it.
+fn check_drift(module: &ModuleStatus, found: &mut Findings) {
+    let known: Vec<&ModuleOnNode> = module
+        .nodes
+        .iter()
+        .filter(|on| on.reachable && !on.drift_digests.is_empty())
+        .collect();
+    let [one, other] = known.as_slice() else {
+        return;
+    };
+    let names: BTreeSet<&str> = one
+        .drift_digests
+        .keys()
+        .chain(other.drift_digests.keys())
+        .map(String::as_str)
+        .collect();
+    let differ: Vec<&str> = names
+        .into_iter()
+        .filter(|name| one.drift_digests.get(*name) != other.drift_digests.get(*name))
+        .collect();
+    if !differ.is_empty() {
+        let more = if differ.len() > MAX_LISTED_NAMES {
+            format!(" and {} more", differ.len() - MAX_LISTED_NAMES)
+        } else {
+            String::new()
+        };
+        let text = format!(
+            "outside the replicated data of {}, {} and {} differ in {}{more}: make them identical, or clients will be affected after a failover",
+            module.name,
+            one.node,
+            other.node,
+            differ[..differ.len().min(MAX_LISTED_NAMES)].join(", ")
+        );
+        found.warn("not_alike", text);
+    }
+}
+
+/// The maximum number of names listed in one message.
+const MAX_LISTED_NAMES: usize = 3;
+
+/// Reports engines that still run the previous version, because they survive an upgrade of the
+/// daemon.
+fn check_engine_versions(module: &ModuleStatus, found: &mut Findings) {
+    let outdated = module
+        .nodes
+        .iter()
+        .filter(|on| on.reachable && on.engine_outdated);
+    let outdated: Vec<String> = outdated
+        .map(|on| {
+            let engine = if on.engine_version.is_empty() {
+                "an older version"
+            } else {
+                &on.engine_version
+            };
+            format!(
+                "on {} (engine: {engine}, daemon: {})",
+                on.node,
+                on.version.as_deref().unwrap_or("unknown")
+            )
+        })
+        .collect();
+    if !outdated.is_empty() {
+        let (name, nodes) = (&module.name, outdated.join(" and "));
+        let text = format!(
+            "the engine of {name} is still running the version from before the upgrade {nodes}: run `understudy swap {name}` to complete the upgrade"
+        );
+        found.warn("engine_outdated", text);
+    }
+}
+
+/// Points out the risk of split brain without a quorum, until the operator configures that
+/// explicitly.
+fn check_quorum_configured(status: &ClusterStatus, found: &mut Findings) {
+    let mirrors = status.modules.iter().any(ModuleStatus::is_mirror);
+    if mirrors && status.quorum.kind == "none" && status.quorum.is_explicit == Some(false) {
+        let text = "no quorum is configured, so a network partition causes split brain: both nodes continue, and one node's changes are saved as a conflict copy when they reconnect. To prevent that, add a witness on a third machine with `understudy invite --witness`. If this is intended, set `kind = \"none\"` in [quorum] of cluster.toml";
+        found.found.push(Finding {
+            level: Level::Ok,
+            code: "no_quorum".into(),
+            module: String::new(),
+            text: text.into(),
+        });
+    }
+}
+
+fn check_config_digests(module: &ModuleStatus, found: &mut Findings) {
+    let mut known = module.nodes.iter().filter_map(|on| {
+        on.config_digest
+            .as_deref()
+            .filter(|digest| !digest.is_empty())
+    });
+    let Some(first) = known.next() else { return };
+    if known.any(|digest| digest != first) {
+        found.warn("files_differ", format!(
+            "the configuration of {} differs between the nodes: compare it with `understudy config diff` and update it with `understudy config push`; to apply it on a node, stop the module there and run `understudy reload`",
+            module.name
+        ));
+    }
+}
+
+fn check_nodes(status: &ClusterStatus, found: &mut Findings) {
+    for node in status.nodes.iter().filter(|node| node.node != status.node) {
+        let name = &node.node;
+        if !node.reachable {
+            found.warn("node_silent", format!("{name} is unreachable"));
+            continue;
+        }
+        for network in node.networks.iter().filter(|network| network.state != "up") {
+            let situation = match network.state.as_str() {
+                "deaf" => "works only towards this node".to_owned(),
+                "new" => "has not delivered any heartbeat yet".to_owned(),
+                _ => format!(
+                    "is down (no heartbeat for {:.0} s)",
+                    network.silence_seconds
+                ),
+            };
+            found.warn(
+                "network",
+                format!("network {} to {name} {situation}", network.network + 1),
+            );
+        }
+        if node
+            .version
+            .as_ref()
+            .is_some_and(|version| *version != status.version)
+        {
+            found.warn(
+                "version",
+                format!(
+                    "{name} runs version {}, {} runs {}",
+                    node.version.as_deref().unwrap_or("?"),
+                    status.node,
+                    status.version
+                ),
+            );
+        }
+        if node
+            .config_digest
+            .as_ref()
+            .is_some_and(|digest| *digest != status.config_digest)
+        {
+            found.warn(
+                "cluster_file_differs",
+                format!("cluster.toml differs between {} and {name}: run `understudy config diff`, then `understudy config push`", status.node),
+            );
+        }
+    }
+}
+
+/// Formats a size in binary units. The JSON output contains the exact value.
+pub fn format_bytes(count: u64) -> String {
+    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+    if count < 1024 {
+        return format!("{count} B");
+    }
+    let mut size = count as f64 / 1024.0;
+    let mut unit = 0;
+    while size >= 1024.0 && unit + 1 < UNITS.len() {
+        size /= 1024.0;
+        unit += 1;
+    }
+    format!("{size:.1} {}", UNITS[unit])
+}

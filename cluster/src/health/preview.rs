@@ -1,0 +1,177 @@
+//! Predicts the effects of a command on both nodes of a mirror, assuming that nothing fails. Each
+//! node's state machine supplies its own first step, and the rest is derived from those. The result
+//! is informational only.
+
+use crate::api::status::{ModuleOnNode, ModuleStatus};
+use crate::api::{NodeOutcome, Request};
+
+/// Returns the predicted steps as sentences, or an empty list if the nodes' own responses cover
+/// everything. `failback_node` is the node to which the module returns automatically.
+pub fn predict_steps(
+    module: &ModuleStatus,
+    request: &Request,
+    first_steps: &[NodeOutcome],
+    failback_node: Option<&str>,
+) -> Vec<String> {
+    let with_code = |codes: &[&str]| -> Vec<(&str, &ModuleOnNode)> {
+        let matching = first_steps
+            .iter()
+            .filter(|one| codes.contains(&one.reason_code.as_str()));
+        matching
+            .filter_map(|one| Some((one.node.as_str(), module.other_node(&one.node)?)))
+            .collect()
+    };
+    let addresses: Vec<&str> = module
+        .virtual_ips
+        .iter()
+        .map(|one| one.address.as_str())
+        .collect();
+    let address = |verb: &str| {
+        if addresses.is_empty() {
+            String::new()
+        } else {
+            format!(" {verb} {} and", addresses.join(", "))
+        }
+    };
+    let stop_steps = |node: &str| {
+        vec![
+            format!("{node} stops the application: clients lose their connections."),
+            format!(
+                "{node}{} flushes the last writes to disk.",
+                address("releases")
+            ),
+        ]
+    };
+    let start_step = |node: &str| {
+        format!(
+            "{node}{} starts the application: clients can connect.",
+            address("acquires")
+        )
+    };
+    let resync_step = |node: &str, leader: &str| {
+        format!("{node} becomes the secondary of {leader} and is resynchronised.")
+    };
+    let overwrite_step = |node: &str, leader: &str| {
+        format!(
+            "{node} receives the data of {leader}; the data that this replaces is saved as a conflict copy."
+        )
+    };
+    let degraded_step = |node: &str, leader: &str| {
+        format!(
+            "{leader} serves without a second copy until {node} is back and the module is started there."
+        )
+    };
+    let failback_step = |node: &str| {
+        (failback_node == Some(node) && module.failover)
+            .then(|| format!("Later the application moves back to {node} automatically, because failback is enabled."))
+    };
+    let mut steps = Vec::new();
+    match request {
+        Request::Swap(_) | Request::Stop(_) => {
+            if let [(node, peer)] = with_code(&["swap"])[..] {
+                steps = stop_steps(node);
+                steps.extend(
+                    [start_step(&peer.node), resync_step(node, &peer.node)]
+                        .into_iter()
+                        .chain(failback_step(node)),
+                );
+            } else if let [(node, peer)] = with_code(&["handing_over"])[..] {
+                steps = stop_steps(node);
+                steps.extend([start_step(&peer.node), degraded_step(node, &peer.node)]);
+            } else if let [(node, peer)] = with_code(&["stopping"])[..] {
+                steps = stop_steps(node);
+                steps.push(match first_steps.len() {
+                    1 => format!("The module is not handed over to {}.", peer.node),
+                    _ => format!(
+                        "{} is also stopped: the service is down until the module is started.",
+                        peer.node
+                    ),
+                });
+            } else if let [(node, peer)] = with_code(&["leaving"])[..] {
+                steps.push(format!("{node} stops replicating."));
+                steps.extend(peer.is_primary().then(|| degraded_step(node, &peer.node)));
+            }
+        }
+        Request::Promote(_) | Request::Start(_) => {
+            let promoted = matches!(request, Request::Promote(_));
+            let requesting = with_code(&["accepted", "promoting", "asking"]);
+            if let (true, &[(node, peer)]) = (promoted, &with_code(&["first_start"])[..]) {
+                steps = vec![
+                    start_step(node),
+                    if peer.reachable {
+                        overwrite_step(&peer.node, node)
+                    } else {
+                        degraded_step(&peer.node, node)
+                    },
+                ];
+            } else if let [(node, peer)] = with_code(&["split_accepted"])[..] {
+                steps = vec![
+                    format!("{} stops the application; {node} continues.", peer.node),
+                    overwrite_step(&peer.node, node),
+                ];
+            } else if let [(node, peer)] = requesting[..] {
+                let overruled = !with_code(&["accepted"]).is_empty();
+                steps.extend((!overruled).then(|| {
+                    format!("{node} requests promotion, and waits if it is not granted.")
+                }));
+                steps.push(start_step(node));
+                if peer.reachable && (peer.state != "STOP" || first_steps.len() > 1) {
+                    steps.push(if overruled {
+                        overwrite_step(&peer.node, node)
+                    } else {
+                        resync_step(&peer.node, node)
+                    });
+                    steps.extend(failback_step(&peer.node));
+                } else {
+                    steps.push(degraded_step(&peer.node, node));
+                }
+            } else if let [(node, peer), _] = requesting[..] {
+                // Each node's prediction assumes that the other one is still stopped.
+                steps = vec![
+                    format!("{node} and {} elect a primary.", peer.node),
+                    start_step("The elected node"),
+                    resync_step("The other node", "the elected node"),
+                ];
+            } else if let [(node, peer)] = with_code(&["peer_leads"])[..] {
+                steps.extend(
+                    [start_step(&peer.node), resync_step(node, &peer.node)]
+                        .into_iter()
+                        .chain(failback_step(node)),
+                );
+            } else if let [(node, peer)] = with_code(&["joining"])[..] {
+                steps.extend(
+                    [
+                        format!("{} continues serving.", peer.node),
+                        resync_step(node, &peer.node),
+                    ]
+                    .into_iter()
+                    .chain(failback_step(node)),
+                );
+            }
+        }
+        _ => {}
+    }
+    steps
+}
+
+/// Returns a sentence about the previous outage, for a command that interrupts the service. That
+/// outage may have been a switchover, a failure or a stop.
+pub fn describe_last_outage(module: &ModuleStatus, first_steps: &[NodeOutcome]) -> Option<String> {
+    let ending = first_steps.iter().find(|one| {
+        matches!(
+            one.reason_code.as_str(),
+            "swap" | "handing_over" | "stopping"
+        )
+    })?;
+    let leader = module.on_node(&ending.node)?;
+    let seconds = leader.service.as_ref()?.downtime_seconds?;
+    let prefix = format!(
+        "Before it last started on {}, the service was unavailable for",
+        leader.node
+    );
+    Some(if seconds < 10.0 {
+        format!("{prefix} {seconds:.1} s.")
+    } else {
+        super::format_outage(Some(seconds), &prefix) + "."
+    })
+}

@@ -1,0 +1,28 @@
+//! Messages about the pre-resync snapshot and about data that was restored from it.
+
+use fsrepl::node::api::ConflictCopies;
+
+/// Labels a snapshot, or restored data, that dates from after a crash.
+pub const CRASH_CONSISTENT: &str =
+    "crash-consistent (writes that were not flushed before the crash may be missing)";
+
+/// Returns what an operator must know, beyond the age of the data, before promoting the node that
+/// reported `kept`.
+pub fn promotion_note(module: &str, kept: &ConflictCopies) -> Option<String> {
+    if kept.crash_consistent {
+        return Some(format!("this copy is {CRASH_CONSISTENT}"));
+    }
+    let snapshot = kept.consistent.as_ref()?;
+    if snapshot.reason.is_some() {
+        return None;
+    }
+    let consistency = if snapshot.crash_consistent {
+        CRASH_CONSISTENT
+    } else {
+        "consistent"
+    };
+    Some(format!(
+        "the pre-resync snapshot is {consistency}, and a promotion discards it unless it is \
+         restored first with `understudy kept {module} restore`"
+    ))
+}

@@ -1,0 +1,379 @@
+//! Tests the rendered messages and the case that each status maps to.
+
+use super::*;
+use serde_json::{Value, json};
+
+fn now() -> SystemTime {
+    humantime::parse_rfc3339("2026-11-23T18:00:00Z").unwrap()
+}
+
+/// Returns a status in which `node1` is primary and in sync with `node2`.
+fn healthy() -> Value {
+    json!({
+        "name": "pg", "kind": "mirror", "failover": true, "checks_on": true,
+        "nodes": [
+            { "node": "node1", "state": "PRIM", "readiness": "ready", "reason_code": "in_sync", "data": "uptodate", "reachable": true,
+              "session": true, "service": { "since": "2026-11-23T17:44:00Z", "away_seconds": null, "whole": true } },
+            { "node": "node2", "state": "SECOND", "readiness": "ready", "reason_code": "in_sync", "data": "uptodate", "reachable": true,
+              "session": true },
+        ],
+        "can_fail_over": { "now": true, "reason_code": "in_sync" },
+    })
+}
+
+fn witness() -> QuorumStatus {
+    serde_json::from_value(json!({ "kind": "Witness", "words": "the witness" })).unwrap()
+}
+
+fn health_of(module: &Value) -> HealthSummary {
+    evaluate(
+        &serde_json::from_value(module.clone()).unwrap(),
+        &witness(),
+        now(),
+    )
+}
+
+/// Returns `module` with the fields of `change` applied to the node at `index`.
+fn with_node(mut module: Value, index: usize, change: &Value) -> Value {
+    for (key, value) in change.as_object().unwrap() {
+        module["nodes"][index][key] = value.clone();
+    }
+    module
+}
+
+/// Review the snapshot as prose: would an on-call operator know what to do?
+#[test]
+fn all_messages_match_the_snapshot() {
+    let mut module = healthy();
+    module["served_until"] = json!("2026-11-23T17:43:50Z");
+    module["can_fail_over"]["reason"] = json!("the secondary is not ready");
+    let trouble = json!({ "trouble": { "of": "application", "why": "the start script exited with status 1" },
+                          "said": "FATAL:  could not open file \"pg_wal\": Permission denied", "reason": "looks for the other node" });
+    let module = with_node(with_node(module, 0, &trouble), 1, &trouble);
+    let mut module = with_node(
+        module,
+        1,
+        &json!({ "silent_since": "2026-11-23T17:43:50Z" }),
+    );
+    module["nodes"][0]["service"]["away_seconds"] = json!(10.2);
+    let module: ModuleStatus = serde_json::from_value(module).unwrap();
+    let quorum = witness();
+    let mut text = String::new();
+    for &case in messages::ALL {
+        let health = MessageRenderer {
+            module: &module,
+            quorum: &quorum,
+            node: module.on_node("node1"),
+            peer: module.on_node("node2"),
+            now: now(),
+        }
+        .render(case);
+        assert!(!health.to_string().contains(['{', '}']), "{health}");
+        text += &format!("{} {}\n", health.level.as_str(), health.code);
+        for line in [&health.situation, &health.lost, &health.next_step]
+            .into_iter()
+            .filter(|line| !line.is_empty())
+        {
+            text += &format!("  {line}\n");
+        }
+        text += "\n";
+    }
+    insta::with_settings!({ snapshot_path => ".", prepend_module_to_snapshot => false, omit_expression => true }, {
+        insta::assert_snapshot!("words", text);
+    });
+}
+
+#[test]
+fn unreachable_peer_is_reported_with_the_outage() {
+    let mut module = with_node(
+        healthy(),
+        1,
+        &json!({ "reachable": false, "silent_since": "2026-11-23T17:43:50Z", "readiness": "not_ready" }),
+    );
+    module["nodes"][0]["session"] = json!(false);
+    module["nodes"][0]["state"] = json!("ALONE");
+    module["nodes"][0]["service"]["away_seconds"] = json!(10.2);
+    assert_eq!(
+        health_of(&module).to_string(),
+        "pg is running on node1 (since 17:44:00 UTC). node2 has been unreachable since 17:43:50 UTC; the service was unavailable for 10 s. No acknowledged writes were lost. There is no second copy: check node2. It resynchronises automatically when it is back."
+    );
+    module["nodes"][0]["service"]["whole"] = Value::Null;
+    assert_eq!(
+        health_of(&module).lost,
+        "",
+        "unknown data loss is not mentioned"
+    );
+}
+
+/// Regression test: after a split brain replaced 300 records of one node, the summary claimed that
+/// no acknowledged writes were lost.
+#[test]
+fn conflict_copy_replaces_the_no_loss_message() {
+    let mut module = healthy();
+    module["kept"] = json!([{ "node": "node2", "time": "2026-11-23T17:43:59Z" }]);
+    assert_eq!(
+        health_of(&module).lost,
+        "No acknowledged writes were lost.",
+        "a conflict copy from before the service started is ignored"
+    );
+    module["kept"][0]["time"] = json!("2026-11-23T17:44:01Z");
+    assert!(
+        health_of(&module)
+            .lost
+            .ends_with("a conflict copy: `understudy kept pg` shows where, and how to use it."),
+        "{}",
+        health_of(&module)
+    );
+}
+
+/// Regression test: with node 1 stopped for maintenance and the application failing too often on
+/// node 2, the summary was only a warning about an operator's stop.
+#[test]
+fn a_module_that_gave_up_is_down() {
+    let stopped = with_node(
+        healthy(),
+        0,
+        &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped", "service": null }),
+    );
+    let trouble = json!({ "of": "application", "why": "the start script exited with status 1" });
+    let change = json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "gave_up", "trouble": trouble, "said": "FATAL: no space" });
+    let health = health_of(&with_node(stopped.clone(), 1, &change));
+    assert_eq!(
+        (health.level, health.code.as_str()),
+        (Level::Critical, "gave_up")
+    );
+    assert!(
+        health
+            .situation
+            .contains("exited with status 1. Last output: \"FATAL: no space\""),
+        "{health}"
+    );
+    assert!(
+        health
+            .next_step
+            .contains("`understudy reset pg` and `understudy start pg --node node2`"),
+        "{health}"
+    );
+    let both = with_node(
+        stopped,
+        1,
+        &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped" }),
+    );
+    assert_eq!(
+        (health_of(&both).level, health_of(&both).code.as_str()),
+        (Level::Warning, "stopped")
+    );
+}
+
+/// Regression test: the secondary was shown as ready, below a line stating that it was not.
+#[test]
+fn exhausted_secondary_is_reported() {
+    let trouble = json!({ "of": "application", "why": "exit 1" });
+    let mut module = with_node(
+        healthy(),
+        1,
+        &json!({ "readiness": "not_ready", "reason_code": "exhausted", "trouble": trouble }),
+    );
+    module["can_fail_over"] = json!({ "now": false, "reason_code": "secondary_not_ready" });
+    let health = health_of(&module);
+    assert_eq!(health.code, "failed_there");
+    assert!(
+        health
+            .next_step
+            .contains("on node2, then run `understudy reset pg`"),
+        "{health}"
+    );
+}
+
+/// Regression test: a primary whose daemon was down but whose engine was still connected was
+/// reported as a critical outage.
+#[test]
+fn connected_engine_proves_the_node_is_alive() {
+    let gone = json!({ "reachable": false, "readiness": "not_ready" });
+    let leader = health_of(&with_node(healthy(), 0, &gone));
+    assert_eq!(
+        (leader.level, leader.code.as_str()),
+        (Level::Warning, "daemon_gone")
+    );
+    assert!(
+        leader
+            .situation
+            .starts_with("pg is running on node1 without supervision"),
+        "{leader}"
+    );
+    assert_eq!(
+        health_of(&with_node(healthy(), 1, &gone)).code,
+        "peer_daemon_gone"
+    );
+}
+
+#[test]
+fn each_failover_blocker_has_its_own_code() {
+    let code = |module: &Value| health_of(module).code;
+    assert_eq!(code(&healthy()), "in_sync");
+    for blocker in [
+        "other_configuration",
+        "quorum_away",
+        "cannot_ask",
+        "failover_off",
+        "may_lag",
+    ] {
+        let mut module = healthy();
+        module["can_fail_over"] = json!({ "now": false, "reason_code": blocker });
+        assert_eq!(
+            code(&module),
+            if blocker == "may_lag" {
+                "ahead"
+            } else {
+                blocker
+            }
+        );
+    }
+    let waits = |reason: &str, silent: bool| {
+        let lost = with_node(
+            healthy(),
+            0,
+            &json!({ "reachable": !silent, "state": "STOP", "reason_code": "stopped", "readiness": "not_ready" }),
+        );
+        with_node(
+            lost,
+            1,
+            &json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": reason, "session": false }),
+        )
+    };
+    let known = [
+        ("outdated", true, "outdated"),
+        ("secondary_waits", true, "may_be_outdated"),
+        ("may_lag", true, "may_be_outdated"),
+        ("failover_off", true, "promotion_waits"),
+        ("peer_unwilling", false, "newest_stopped"),
+        ("first_start", false, "first_start"),
+        ("exhausted", false, "exhausted"),
+        ("looking", true, "waits"),
+    ];
+    for (reason, silent, expected) in known {
+        assert_eq!(code(&waits(reason, silent)), expected, "{reason}");
+        assert_eq!(health_of(&waits(reason, silent)).level, Level::Critical);
+    }
+    assert_eq!(
+        code(&json!({ "name": "x", "kind": "mirror" })),
+        "stopped",
+        "an empty status is handled"
+    );
+}
+
+#[test]
+fn a_missing_snapshot_is_a_warning_on_both_nodes() {
+    for key in ["consistent", "peer_consistent"] {
+        let mut module = healthy();
+        module[key] = json!({
+            "state": "given_up", "reason": "the file system is full", "budget_bytes": 0,
+            "generation": uuid::Uuid::nil(), "since": "2026-11-23T17:44:00Z",
+        });
+        let found = findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
+        assert_eq!(found[0].code, "state_given_up", "{key}");
+    }
+}
+
+/// Regression test: after an upgrade, engines kept running the deleted old binary without any
+/// warning.
+#[test]
+fn outdated_engines_are_reported() {
+    let outdated =
+        json!({ "engine_outdated": true, "engine_version": "0.1.0", "version": "0.2.0" });
+    let status = json!({ "modules": [with_node(healthy(), 1, &outdated)] });
+    let found = super::findings(&serde_json::from_value(status).unwrap());
+    assert_eq!(
+        found[0].text,
+        "the engine of pg is still running the version from before the upgrade on node2 (engine: 0.1.0, daemon: 0.2.0): run `understudy swap pg` to complete the upgrade"
+    );
+}
+
+/// Regression test: the status was OK while clients were refused, because `/etc/postgresql` had
+/// changed on one node only or PostgreSQL listened only on localhost.
+#[test]
+fn drift_and_unreachable_service_are_reported() {
+    let with_lines =
+        |rules: &str| json!({ "alike": { "pg_hba.conf": rules, "user postgres": "uid=105" } });
+    let module = with_node(
+        with_node(healthy(), 0, &with_lines("one")),
+        1,
+        &with_lines("other"),
+    );
+    let module = with_node(
+        module,
+        1,
+        &json!({ "unreached": ["10.0.0.100:5432 accepts no connection: refused"] }),
+    );
+    let found = super::findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
+    let codes: Vec<&str> = found.iter().map(|finding| finding.code.as_str()).collect();
+    assert_eq!(codes, ["not_alike", "unreached"]);
+    assert!(
+        found[0]
+            .text
+            .contains("node1 and node2 differ in pg_hba.conf: make them identical"),
+        "{}",
+        found[0].text
+    );
+    assert!(
+        found[1].text.contains(
+            "node2 cannot reach it as a client would: 10.0.0.100:5432 accepts no connection"
+        ),
+        "{}",
+        found[1].text
+    );
+}
+
+#[test]
+fn a_drained_server_hides_no_failed_one() {
+    let up = json!({ "state": "UP" });
+    let drained = json!({ "state": "UP", "readiness": "transient", "reason_code": "drained" });
+    let mut farm = with_node(with_node(healthy(), 0, &drained), 1, &up);
+    farm["kind"] = json!("farm");
+    assert!(
+        health_of(&farm)
+            .next_step
+            .contains("`understudy undrain pg --node node1`")
+    );
+    assert_eq!(
+        health_of(&with_node(farm.clone(), 1, &drained)).code,
+        "all_drained"
+    );
+    farm["nodes"]
+        .as_array_mut()
+        .unwrap()
+        .push(json!({ "node": "node3" }));
+    assert!(
+        health_of(&farm)
+            .next_step
+            .contains("`understudy log pg --node node3`")
+    );
+}
+
+#[test]
+fn promotion_preview_names_the_node_that_is_overwritten() {
+    use crate::api::{ModuleCommand, NodeOutcome, Request};
+    let module = serde_json::from_value(healthy()).unwrap();
+    for (code, begins) in [
+        ("split_accepted", "node1 stops the application"),
+        ("accepted", "node2 starts the application"),
+    ] {
+        let first = NodeOutcome {
+            node: "node2".into(),
+            effect: String::new(),
+            reason_code: code.into(),
+        };
+        let steps = preview::predict_steps(
+            &module,
+            &Request::Promote(ModuleCommand::default()),
+            &[first],
+            None,
+        );
+        assert!(
+            steps.len() == 2
+                && steps[0].starts_with(begins)
+                && steps[1].starts_with("node1 receives the data of node2"),
+            "{steps:?}"
+        );
+    }
+}

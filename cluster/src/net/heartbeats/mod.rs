@@ -1,0 +1,732 @@
+//! The I/O side of heartbeats: sockets, a clock and a dedicated thread. [`crate::heartbeat`]
+//! contains the decision logic.
+//!
+//! Farm datagrams use the same sockets, because they are small, tolerate loss, and depend on the
+//! same reachability information.
+
+mod farm;
+#[cfg(test)]
+mod tests;
+
+use super::{Serials, SharedKeys, limits};
+use crate::config::Cluster;
+use crate::heartbeat::{Heartbeat, LinkState, PeerChange, PeerMonitor, Presence, Profile, Stall};
+use crate::{Moment, NodeId, durable};
+use crossbeam::channel::{Sender, TrySendError};
+#[doc(hidden)] // Public only for the fuzz targets.
+pub use farm::{Packet, ReplayWindow};
+use farm::{SenderKind, SerialTracker};
+use fsrepl::connection_limiter::LogRateLimiter;
+use fsrepl::wire::KeyRing;
+use fsrepl::wire::datagram::{DatagramError, DatagramOpener, DatagramSealer};
+use parking_lot::{Mutex, RwLock};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Write};
+use std::net::{SocketAddr, UdpSocket};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use uuid::Uuid;
+
+/// The datagram kind of a heartbeat.
+const KIND_HEARTBEAT: u8 = 1;
+/// The datagram kind of a farm message.
+const KIND_FARM: u8 = 2;
+
+/// An event from the heartbeat thread.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HeartbeatEvent {
+    /// The state of a peer has changed.
+    Change {
+        node: NodeId,
+        /// The change.
+        change: PeerChange,
+    },
+    /// A peer has become steady, that is, reachable for long enough for non-urgent actions, or has
+    /// ceased to be.
+    Steady {
+        node: NodeId,
+        /// Whether the peer is steady now.
+        steady: bool,
+    },
+    /// This process was paused for a while, so its view of the peers is stale.
+    Stall(Stall),
+    /// This server has been replaced, and its peers expect a higher serial number.
+    Replaced {
+        /// The node that reported it.
+        by: NodeId,
+        /// The serial number of the current server.
+        serial: u32,
+    },
+    /// A replaced server has reappeared under its node name. Its heartbeats are ignored.
+    Stale {
+        node: NodeId,
+        /// The serial number of the current server.
+        serial: u32,
+    },
+    /// A farm datagram from another node. Duplicates are filtered out.
+    Farm {
+        from: NodeId,
+        /// The bytes passed to [`HeartbeatService::send_farm`] on that node.
+        bytes: Vec<u8>,
+    },
+}
+
+/// The current state of one network path to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkView {
+    /// The network's position in `cluster.toml`.
+    pub network: u8,
+    /// The state of the path.
+    pub state: LinkState,
+    /// The time without a heartbeat on this path, counting only time in which this node was
+    /// listening.
+    pub silence: Duration,
+}
+
+/// A snapshot of a peer's state.
+#[derive(Clone, Debug)]
+struct PeerView {
+    presence: Presence,
+    links: Vec<LinkView>,
+}
+
+/// Sends and receives heartbeats until it is dropped.
+pub struct HeartbeatService {
+    shared: Arc<HeartbeatShared>,
+    wake: UnixStream,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// The state shared between the heartbeat thread and its callers.
+struct HeartbeatShared {
+    links: HeartbeatSockets,
+    epoch: u64,
+    state_version: AtomicU64,
+    farm_seq: AtomicU64,
+    stopping: AtomicBool,
+    views: Mutex<BTreeMap<NodeId, PeerView>>,
+}
+
+/// Identifies this run of the daemon in its heartbeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    pub me: NodeId,
+    /// The result of [`next_epoch`], which must be durable before the first heartbeat.
+    pub epoch: u64,
+    /// The result of [`boot_id`].
+    pub boot: Uuid,
+}
+
+impl HeartbeatService {
+    /// Starts the heartbeat thread. Events are sent to `sender`. A full channel delays the events
+    /// but never blocks the thread.
+    ///
+    /// # Errors
+    /// Fails if a network's address cannot be bound (the error names it), if `origin.me` is not in
+    /// the cluster, or if the random number generator fails.
+    pub fn start(
+        cluster: &Cluster,
+        origin: Origin,
+        (keys, serials): (SharedKeys, Serials),
+        sender: Sender<HeartbeatEvent>,
+    ) -> io::Result<HeartbeatService> {
+        let links = HeartbeatSockets::open(cluster, origin.me, &keys)?;
+        let views = Mutex::default();
+        let (state_version, farm_seq, stopping) =
+            (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+        let shared = Arc::new(HeartbeatShared {
+            links,
+            epoch: origin.epoch,
+            state_version,
+            farm_seq,
+            stopping,
+            views,
+        });
+        let (wake, woken) = UnixStream::pair()?;
+        let runner = HeartbeatThread::new(
+            shared.clone(),
+            cluster.profile,
+            origin,
+            (keys, SerialTracker::new(cluster, origin.me, serials)),
+            sender,
+        );
+        let thread = std::thread::Builder::new()
+            .name("beats".into())
+            .spawn(move || runner.run(&woken))?;
+        Ok(HeartbeatService {
+            shared,
+            wake,
+            thread: Some(thread),
+        })
+    }
+
+    /// Returns the epoch of this run of the daemon.
+    pub fn epoch(&self) -> u64 {
+        self.shared.epoch
+    }
+
+    /// Sets the version of this node's advertised module state, which heartbeats carry to the
+    /// peers.
+    pub fn set_state_version(&self, version: u64) {
+        self.shared.state_version.store(version, Ordering::Relaxed);
+    }
+
+    /// Returns the reachability of `node`. It is unknown for the local node and for nodes that are
+    /// not configured.
+    pub fn presence(&self, node: NodeId) -> Presence {
+        self.shared
+            .views
+            .lock()
+            .get(&node)
+            .map_or(Presence::Unknown, |view| view.presence)
+    }
+
+    /// Returns the state of each network path to `node`.
+    pub fn links(&self, node: NodeId) -> Vec<LinkView> {
+        self.shared
+            .views
+            .lock()
+            .get(&node)
+            .map_or_else(Vec::new, |view| view.links.clone())
+    }
+
+    /// Sends `bytes` to the farms of another node over every network. They arrive at most once.
+    ///
+    /// # Errors
+    /// Fails if there are more than [`limits::MAX_FARM_DATAGRAM`] bytes, if the node is unknown, or
+    /// if sending fails on every network.
+    pub fn send_farm(&self, to: NodeId, bytes: &[u8]) -> io::Result<()> {
+        if bytes.len() > limits::MAX_FARM_DATAGRAM {
+            let message = format!(
+                "the datagram is too long: {} bytes, limit {}",
+                bytes.len(),
+                limits::MAX_FARM_DATAGRAM
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        let seq = self.shared.farm_seq.fetch_add(1, Ordering::Relaxed) + 1;
+        let packet = Packet {
+            from: self.shared.links.me,
+            epoch: self.shared.epoch,
+            seq,
+            bytes,
+        };
+        self.shared
+            .links
+            .send_on_all_networks(KIND_FARM, to, &packet.encode())
+    }
+
+    /// Returns the bound addresses in network order. This is useful if the configured port is 0.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.shared
+            .links
+            .sockets
+            .iter()
+            .filter_map(|socket| socket.local_addr().ok())
+            .collect()
+    }
+}
+
+impl Drop for HeartbeatService {
+    fn drop(&mut self) {
+        self.shared.stopping.store(true, Ordering::SeqCst);
+        let _ = self.wake.write_all(&[0]);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// The route to a node over one network.
+#[derive(Clone, Copy, Debug)]
+struct HeartbeatRoute {
+    socket: usize,
+    to: SocketAddr,
+}
+
+/// The heartbeat sockets and their shared sealer.
+struct HeartbeatSockets {
+    me: NodeId,
+    sockets: Vec<UdpSocket>,
+    /// The routes by node and network. An entry is `None` if the network carries no heartbeats.
+    routes: BTreeMap<NodeId, Vec<Option<HeartbeatRoute>>>,
+    sealer: RwLock<Arc<DatagramSealer>>,
+}
+
+impl HeartbeatSockets {
+    fn open(cluster: &Cluster, me: NodeId, keys: &SharedKeys) -> io::Result<HeartbeatSockets> {
+        let port = cluster.ports.heartbeat;
+        let local = cluster.nodes.iter().find(|node| node.id == me);
+        let local = local.ok_or_else(|| {
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "this node is not in cluster.toml",
+            )
+        })?;
+        let (mut binds, mut sockets) = (Vec::new(), Vec::new());
+        let mut of_network = Vec::new();
+        for network in &local.networks {
+            let bind = SocketAddr::new(network.bind, port);
+            // Networks with the same address share a socket.
+            let at = binds.iter().position(|known| *known == bind);
+            let at = if network.heartbeat && at.is_none() {
+                let with_context = |error: io::Error| {
+                    io::Error::new(
+                        error.kind(),
+                        format!("cannot use {bind} for heartbeats: {error}"),
+                    )
+                };
+                sockets.push(super::bind_udp(bind).map_err(with_context)?);
+                binds.push(bind);
+                Some(sockets.len() - 1)
+            } else {
+                at
+            };
+            of_network.push(at.filter(|_| network.heartbeat));
+        }
+        let others = cluster.nodes.iter().filter(|node| node.id != me);
+        let routes = others.map(|node| {
+            let pairs = node.networks.iter().zip(&of_network);
+            let route = pairs.map(|(network, socket)| {
+                let to = SocketAddr::new(network.advertise, port);
+                socket
+                    .filter(|_| network.heartbeat)
+                    .map(|socket| HeartbeatRoute { socket, to })
+            });
+            (node.id, route.collect())
+        });
+        let routes = routes.collect();
+        let sealer = DatagramSealer::new(&keys.ring()).map_err(io::Error::other)?;
+        Ok(HeartbeatSockets {
+            me,
+            sockets,
+            routes,
+            sealer: RwLock::new(Arc::new(sealer)),
+        })
+    }
+
+    fn route(&self, node: NodeId, network: usize) -> Option<HeartbeatRoute> {
+        self.routes.get(&node)?.get(network).copied().flatten()
+    }
+
+    /// Sends one datagram without blocking. One that cannot be sent is dropped, like any lost
+    /// packet.
+    fn send(&self, kind: u8, to: NodeId, route: HeartbeatRoute, plain: &[u8]) -> io::Result<()> {
+        let sealer = self.sealer.read().clone();
+        let sealed = sealer
+            .seal(kind, to.0, plain)
+            .map_err(|error: DatagramError| io::Error::other(error))?;
+        self.sockets[route.socket]
+            .send_to(&sealed, route.to)
+            .map(|_| ())
+    }
+
+    fn send_on_all_networks(&self, kind: u8, to: NodeId, plain: &[u8]) -> io::Result<()> {
+        let routes = self.routes.get(&to).map_or(&[][..], |routes| routes);
+        let mut outcome = Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "no heartbeat network connects to this node",
+        ));
+        for route in routes.iter().flatten() {
+            match self.send(kind, to, *route, plain) {
+                Ok(()) => outcome = Ok(()),
+                Err(error) if outcome.is_err() => outcome = Err(error),
+                Err(_) => {}
+            }
+        }
+        outcome
+    }
+}
+
+/// The name of the epoch file in the state directory.
+const EPOCH_FILE: &str = "epoch";
+
+/// Allocates and durably records the epoch of this daemon run, which is higher than all previous
+/// ones.
+///
+/// It is at least the current Unix time in seconds, so that a node that lost its state is not
+/// mistaken for a replay.
+///
+/// # Errors
+/// Fails if the state directory cannot be written for a reason other than a full disk.
+pub fn next_epoch(state: &Path) -> io::Result<u64> {
+    let clock = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs());
+    next_epoch_at(state, clock)
+}
+
+fn next_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
+    let path = state.join(EPOCH_FILE);
+    let with_context =
+        |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+    let last = match std::fs::read_to_string(&path) {
+        Ok(text) => text.trim().parse::<u64>().unwrap_or_else(|_| {
+            tracing::warn!(
+                "{} does not contain a number; using the clock instead",
+                path.display()
+            );
+            0
+        }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => 0,
+        Err(error) => return Err(with_context(error)),
+    };
+    let next = clock.max(last.saturating_add(1));
+    match durable::replace_using_spare(&path, format!("{next}\n").as_bytes()) {
+        // No space was reserved for the file. The clock still gives the next run a higher epoch
+        // unless it steps back, and that risk is smaller than a daemon that cannot start.
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ) =>
+        {
+            tracing::warn!(%error, "failed to write {}; free some space on its file system", path.display());
+        }
+        written => written.map_err(with_context)?,
+    }
+    Ok(next)
+}
+
+/// Returns the kernel's boot ID.
+///
+/// # Errors
+/// Fails if `/proc` is not available.
+pub fn boot_id() -> io::Result<Uuid> {
+    let path = "/proc/sys/kernel/random/boot_id";
+    let with_context = |reason: String| io::Error::other(format!("{path}: {reason}"));
+    let text = std::fs::read_to_string(path).map_err(|error| with_context(error.to_string()))?;
+    text.trim()
+        .parse()
+        .map_err(|error: uuid::Error| with_context(error.to_string()))
+}
+
+// The heartbeat thread. It blocks only on its sockets and its timer. Contended locks are skipped,
+// and events are queued while the channel is full.
+
+/// The receive buffer size, which exceeds any valid datagram.
+const BUFFER_LEN: usize = 2048;
+
+struct TrackedPeer {
+    peer: PeerMonitor,
+    steady: bool,
+    window: ReplayWindow,
+}
+
+struct HeartbeatThread {
+    shared: Arc<HeartbeatShared>,
+    profile: Profile,
+    me: NodeId,
+    keys: SharedKeys,
+    servers: SerialTracker,
+    ring: KeyRing,
+    opener: DatagramOpener,
+    peers: BTreeMap<NodeId, TrackedPeer>,
+    start: Instant,
+    sender: Sender<HeartbeatEvent>,
+    pending_events: VecDeque<HeartbeatEvent>,
+    invalid_log: LogRateLimiter,
+    send_failure_log: LogRateLimiter,
+}
+
+impl HeartbeatThread {
+    pub fn new(
+        shared: Arc<HeartbeatShared>,
+        profile: Profile,
+        origin: Origin,
+        (keys, servers): (SharedKeys, SerialTracker),
+        sender: Sender<HeartbeatEvent>,
+    ) -> HeartbeatThread {
+        let other = |(&node, routes): (&NodeId, &Vec<_>)| {
+            let networks = u8::try_from(routes.len()).unwrap_or(u8::MAX);
+            let peer = PeerMonitor::new(
+                node,
+                networks,
+                profile,
+                origin.epoch,
+                origin.boot,
+                Duration::ZERO,
+            );
+            (
+                node,
+                TrackedPeer {
+                    peer,
+                    steady: false,
+                    window: ReplayWindow::default(),
+                },
+            )
+        };
+        let peers = shared.links.routes.iter().map(other).collect();
+        let ring = keys.ring();
+        let opener = DatagramOpener::new(ring.clone());
+        let (start, pending_events) = (Instant::now(), VecDeque::new());
+        let (invalid_log, send_failure_log) =
+            (LogRateLimiter::default(), LogRateLimiter::default());
+        HeartbeatThread {
+            shared,
+            profile,
+            me: origin.me,
+            keys,
+            servers,
+            ring,
+            opener,
+            peers,
+            start,
+            sender,
+            pending_events,
+            invalid_log,
+            send_failure_log,
+        }
+    }
+
+    pub fn run(mut self, woken: &UnixStream) {
+        // This affects only the calling thread. Without the privilege, it keeps the normal
+        // priority.
+        let _ = rustix::process::setpriority_process(None, -20);
+        let mut due = Instant::now();
+        while !self.shared.stopping.load(Ordering::SeqCst) {
+            let now = Instant::now();
+            if now >= due {
+                // Process datagrams that arrived while this thread was not running before
+                // evaluating any timeout.
+                self.receive_all();
+                self.tick();
+                due = if now >= due + self.profile.heartbeat_interval {
+                    now
+                } else {
+                    due
+                } + self.profile.heartbeat_interval;
+            } else {
+                self.wait(woken, due - now);
+                self.receive_all();
+            }
+            self.flush_events();
+        }
+    }
+
+    fn now(&self) -> Moment {
+        self.start.elapsed()
+    }
+
+    fn wait(&self, woken: &UnixStream, max_wait: Duration) {
+        let mut fds: Vec<PollFd<'_>> = self
+            .shared
+            .links
+            .sockets
+            .iter()
+            .map(|socket| PollFd::new(socket, PollFlags::IN))
+            .collect();
+        fds.push(PollFd::new(woken, PollFlags::IN));
+        let timeout = Timespec {
+            tv_sec: max_wait.as_secs() as i64,
+            tv_nsec: max_wait.subsec_nanos().into(),
+        };
+        // The result does not matter, because the loop checks everything anyway.
+        let _ = poll(&mut fds, Some(&timeout));
+    }
+
+    fn receive_all(&mut self) {
+        let mut buffer = [0; BUFFER_LEN];
+        for socket in 0..self.shared.links.sockets.len() {
+            for _ in 0..limits::DATAGRAM_BATCH {
+                match self.shared.links.sockets[socket].recv_from(&mut buffer) {
+                    Ok((length, from)) => {
+                        if let Err(err) = self.receive(socket, &mut buffer[..length])
+                            && let Some(suppressed) = self.invalid_log.try_log()
+                        {
+                            tracing::warn!(%from, suppressed, "dropped a datagram: {err}");
+                        }
+                    }
+                    Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                    Err(_) => break,
+                }
+            }
+        }
+    }
+
+    fn receive(&mut self, socket: usize, datagram: &mut [u8]) -> Result<(), DatagramError> {
+        let (kind, plain) = self.opener.open(self.me.0, datagram)?;
+        match kind {
+            KIND_HEARTBEAT => {
+                let beat = Heartbeat::decode(plain).map_err(|_| DatagramError::UnknownProtocol)?;
+                self.handle_heartbeat(socket, &beat);
+            }
+            KIND_FARM => {
+                let packet = Packet::decode(plain).ok_or(DatagramError::UnknownProtocol)?;
+                let Some(other) = self.peers.get_mut(&packet.from) else {
+                    return Err(DatagramError::UnknownProtocol);
+                };
+                // The replay window is empty after a restart, so only the epoch confirmed by
+                // heartbeats distinguishes a live node from a replay.
+                if other.peer.epoch() == Some(packet.epoch)
+                    && other.window.accept(packet.epoch, packet.seq)
+                {
+                    let event = HeartbeatEvent::Farm {
+                        from: packet.from,
+                        bytes: packet.bytes.to_vec(),
+                    };
+                    // If the consumer falls behind, drop farm datagrams as the network might.
+                    if self.pending_events.len() < limits::MAX_QUEUED_EVENTS {
+                        self.pending_events.push_back(event);
+                    }
+                }
+            }
+            _ => return Err(DatagramError::UnknownProtocol),
+        }
+        Ok(())
+    }
+
+    /// Handles a heartbeat. It must arrive on the socket of the network that it names, so that one
+    /// network cannot make another appear to be up.
+    fn handle_heartbeat(&mut self, socket: usize, beat: &Heartbeat) {
+        let is_right_socket = self
+            .shared
+            .links
+            .route(beat.from, usize::from(beat.network))
+            .is_some_and(|route| route.socket == socket);
+        let now = self.now();
+        if let Some(other) = self.peers.get_mut(&beat.from).filter(|_| is_right_socket) {
+            match self
+                .servers
+                .observe(beat.from, beat.servers, &mut self.pending_events)
+            {
+                SenderKind::Stale => return,
+                SenderKind::Successor => {
+                    other.peer.reset_peer_identity();
+                    other.window = ReplayWindow::default();
+                }
+                SenderKind::Same => {}
+            }
+            let changes = other.peer.receive(beat, now);
+            if changes.contains(&PeerChange::Restarted) {
+                other.window = ReplayWindow::default();
+            }
+            for change in changes {
+                self.queue_change(beat.from, change);
+            }
+        }
+    }
+
+    /// Queues a peer change. Only the latest state version matters, so at most one is queued per
+    /// node.
+    fn queue_change(&mut self, node: NodeId, change: PeerChange) {
+        if matches!(change, PeerChange::StateVersion(_)) {
+            let outdated = |event: &HeartbeatEvent| matches!(event, HeartbeatEvent::Change { node: of, change: PeerChange::StateVersion(_) } if *of == node);
+            self.pending_events.retain(|event| !outdated(event));
+        }
+        self.pending_events
+            .push_back(HeartbeatEvent::Change { node, change });
+    }
+
+    fn tick(&mut self) {
+        self.rekey();
+        let now = self.now();
+        let mut stalled: Option<Stall> = None;
+        let mut views = BTreeMap::new();
+        for (&node, other) in &mut self.peers {
+            let (changes, stall) = other.peer.tick(now);
+            stalled = [stalled, stall]
+                .into_iter()
+                .flatten()
+                .max_by_key(|stall| stall.late);
+            self.pending_events.extend(
+                changes
+                    .into_iter()
+                    .map(|change| HeartbeatEvent::Change { node, change }),
+            );
+            let steady = other.peer.is_stable(now);
+            if std::mem::replace(&mut other.steady, steady) != steady {
+                self.pending_events
+                    .push_back(HeartbeatEvent::Steady { node, steady });
+            }
+            let links = other
+                .peer
+                .links()
+                .map(|(network, state, silence)| LinkView {
+                    network,
+                    state,
+                    silence,
+                })
+                .collect();
+            views.insert(
+                node,
+                PeerView {
+                    presence: other.peer.presence(),
+                    links,
+                },
+            );
+        }
+        if let Some(stall) = stalled {
+            tracing::warn!(late = ?stall.late, suspect = stall.suspect, "this process was paused");
+            self.pending_events.push_back(HeartbeatEvent::Stall(stall));
+        }
+        if let Some(mut shared) = self.shared.views.try_lock() {
+            *shared = views;
+        }
+        self.send_heartbeats();
+    }
+
+    fn send_heartbeats(&mut self) {
+        let state_version = self.shared.state_version.load(Ordering::Relaxed);
+        let links = &self.shared.links;
+        for (&node, other) in &mut self.peers {
+            for network in 0..links.routes.get(&node).map_or(0, Vec::len) {
+                let Some(route) = links.route(node, network) else {
+                    continue;
+                };
+                let Some(beat) = other
+                    .peer
+                    .next_heartbeat(self.me, network as u8, state_version)
+                else {
+                    continue;
+                };
+                let beat = Heartbeat {
+                    servers: self.servers.serials_for(node),
+                    ..beat
+                };
+                if let Err(error) = links.send(KIND_HEARTBEAT, node, route, &beat.encode())
+                    && let Some(suppressed) = self.send_failure_log.try_log()
+                {
+                    tracing::warn!(%error, suppressed, "failed to send a heartbeat to {}", route.to);
+                }
+            }
+        }
+    }
+
+    /// Switches to new keys if they were replaced since the last tick.
+    fn rekey(&mut self) {
+        let ring = self.keys.ring();
+        if ring == self.ring {
+            return;
+        }
+        match DatagramSealer::new(&ring) {
+            Ok(sealer) => {
+                *self.shared.links.sealer.write() = Arc::new(sealer);
+                self.opener.replace(ring.clone());
+                self.ring = ring;
+            }
+            Err(error) => {
+                tracing::error!(%error, "failed to switch heartbeats to the new keys; will retry")
+            }
+        }
+    }
+
+    fn flush_events(&mut self) {
+        while let Some(event) = self.pending_events.pop_front() {
+            match self.sender.try_send(event) {
+                Ok(()) => {}
+                Err(TrySendError::Full(event)) => {
+                    self.pending_events.push_front(event);
+                    return;
+                }
+                Err(TrySendError::Disconnected(_)) => self.pending_events.clear(),
+            }
+        }
+    }
+}

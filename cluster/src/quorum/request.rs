@@ -1,0 +1,500 @@
+//! The request to start the generation that this node has recorded as its intent.
+//!
+//! An engine makes this request when it loses its secondary, and suspends I/O meanwhile. The daemon
+//! makes it for every start as primary. The peer's consent is preferred. If the peer does not
+//! respond, the holder of the failover lease decides.
+//!
+//! This module also contains the peer's side, [`decide_consent`]. Consent is irrevocable, and is
+//! durable before it is sent.
+
+use super::fence::{FenceQuery, FenceWait, Requirement, requirement};
+use super::{QuorumKind, witness};
+use crate::heartbeat::Profile;
+use crate::replica::{
+    Candidate, DataState, Election, Generation, LeaseHolder, Relation, Replica, elect, relation,
+};
+use crate::{Moment, NodeId};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// An input to a [`LeadRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ArbitrationEvent {
+    /// The peer's response to the request for the given generation.
+    Peer(Generation, ConsentResponse),
+    Witness(witness::Reply),
+    /// The tiebreaker responded to a ping that was sent for this request.
+    Pong,
+    /// A heartbeat from the peer has arrived.
+    PeerHeartbeat,
+    /// The response to [`ArbitrationMessage::Fence`] if the peer is fenced.
+    Fenced,
+    /// Time has advanced.
+    Tick,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ArbitrationMessage {
+    /// A consent request, to be sent to the peer on every network.
+    Peer(ConsentRequest),
+    Witness(witness::WitnessRequest),
+    /// A ping to the tiebreaker.
+    Ping,
+    /// A query to the fencing state of this node.
+    Fence(FenceQuery),
+}
+
+/// The party that granted a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Granter {
+    /// The peer consented and has recorded itself as outdated.
+    Peer,
+    /// The witness has recorded the claim.
+    Witness,
+    /// The tiebreaker is reachable.
+    Tiebreaker,
+    /// There is no quorum, and the peer did not object.
+    NoQuorum,
+    /// There is no quorum, and the peer has been fenced.
+    Fence,
+    /// This node already held the failover lease.
+    LocalLease,
+}
+
+/// The outcome of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeadDecision {
+    /// The node may start the generation.
+    Granted {
+        /// The party that granted it.
+        by: Granter,
+        /// The generations that the peer abandoned in favour of this one. They must be added to the
+        /// history ([`crate::replica::Identity::begin_generation`]).
+        superseded: Vec<Generation>,
+    },
+    /// Another history has won, so this node's data is outdated.
+    Refused {
+        /// The reason, as a message for the operator.
+        reason: &'static str,
+    },
+}
+
+/// The time within which a node that can reach the tiebreaker also reaches a live peer. It allows
+/// for one SYN retransmission, which occurs after one second.
+const PEER_CONNECT_TIME: Moment = Moment::from_millis(1_500);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WitnessResponse {
+    Pending,
+    Granted,
+    Refused(Moment),
+}
+
+/// Returns the claim with which a node informs the witness that it has continued with the peer's
+/// consent or under its own lease, or `None` if it has no generation.
+///
+/// It is repeated until the witness grants it, so that a peer whose disk has been rolled back
+/// learns that it is outdated.
+pub fn witness_notice(by: NodeId, replica: &Replica) -> Option<witness::WitnessRequest> {
+    let next = replica.current?;
+    Some(witness::WitnessRequest::Claim {
+        by,
+        lineage: replica.lineage(),
+        next,
+    })
+}
+
+/// The state of one request, until it is granted or refused.
+#[derive(Clone, Debug)]
+pub struct LeadRequest {
+    kind: QuorumKind,
+    profile: Profile,
+    consent_request: ConsentRequest,
+    started_at: Moment,
+    peer_queried_at: Option<Moment>,
+    quorum_queried_at: Option<Moment>,
+    /// The time of the peer's last temporary refusal.
+    peer_refused_at: Option<Moment>,
+    peer_decision: Option<LeadDecision>,
+    witness_response: WitnessResponse,
+    /// The times of the first and the last tiebreaker response in the current uninterrupted series.
+    pongs: Option<(Moment, Moment)>,
+    /// True if a heartbeat from the peer has arrived since the request started.
+    peer_seen: bool,
+    /// True if the peer may have been lost long ago, because this process was paused or the silence
+    /// was not measured.
+    is_late: bool,
+    /// `None` unless fencing takes the place of a quorum.
+    fence: Option<FenceWait>,
+}
+
+impl LeadRequest {
+    /// Creates a request. `consent_request.next` must already be durable as the replica's intent.
+    /// `is_late` is true if the peer may have been lost long ago.
+    pub fn new(
+        kind: QuorumKind,
+        profile: Profile,
+        consent_request: ConsentRequest,
+        now: Moment,
+        is_late: bool,
+    ) -> LeadRequest {
+        LeadRequest {
+            kind,
+            profile,
+            consent_request,
+            started_at: now,
+            peer_queried_at: None,
+            quorum_queried_at: None,
+            peer_refused_at: None,
+            peer_decision: None,
+            witness_response: WitnessResponse::Pending,
+            pongs: None,
+            peer_seen: false,
+            is_late,
+            fence: None,
+        }
+    }
+
+    /// Makes a request without a quorum depend on fencing. `delay` is this node's fencing delay,
+    /// and `since_contact` a lower bound of the time since the last contact with the peer.
+    pub fn with_fencing(mut self, delay: Duration, since_contact: Duration) -> LeadRequest {
+        self.fence = Some(FenceWait::new(delay, since_contact, self.started_at));
+        self
+    }
+
+    /// Returns the same request, restarted and marked as late. Use it after a pause of this
+    /// process, during which the absence of responses proves nothing.
+    pub fn restarted_late(&self, now: Moment) -> LeadRequest {
+        LeadRequest {
+            fence: self.fence.map(|fence| fence.resumed(now)),
+            ..LeadRequest::new(
+                self.kind,
+                self.profile,
+                self.consent_request.clone(),
+                now,
+                true,
+            )
+        }
+    }
+
+    /// Returns the requested generation.
+    pub fn generation(&self) -> Generation {
+        self.consent_request.next
+    }
+
+    /// Returns the time at which the request started.
+    pub fn started_at(&self) -> Moment {
+        self.started_at
+    }
+
+    /// Returns true if the peer is alive and has recently refused temporarily.
+    pub fn has_peer_refused(&self, now: Moment) -> bool {
+        self.peer_refused_at
+            .is_some_and(|at| now.saturating_sub(at) < self.profile.promote)
+    }
+
+    /// Processes an event. Returns the messages to send, and the decision if there is one.
+    pub fn step(
+        &mut self,
+        now: Moment,
+        event: ArbitrationEvent,
+    ) -> (Vec<ArbitrationMessage>, Option<LeadDecision>) {
+        match event {
+            ArbitrationEvent::Peer(next, response) if next == self.consent_request.next => {
+                self.on_peer_response(now, response)
+            }
+            ArbitrationEvent::Witness(reply) => self.on_witness_reply(now, &reply),
+            ArbitrationEvent::Pong => self.on_tiebreaker_pong(now),
+            ArbitrationEvent::PeerHeartbeat => {
+                self.peer_seen = true;
+                if let Some(fence) = &mut self.fence {
+                    fence.peer_reachable(now, &self.profile);
+                }
+            }
+            ArbitrationEvent::Fenced => self.fence.iter_mut().for_each(FenceWait::peer_fenced),
+            ArbitrationEvent::Peer(..) | ArbitrationEvent::Tick => {}
+        }
+        let decision = self.evaluate(now);
+        let messages = if decision.is_some() {
+            Vec::new()
+        } else {
+            self.due_messages(now)
+        };
+        (messages, decision)
+    }
+
+    fn on_peer_response(&mut self, now: Moment, response: ConsentResponse) {
+        match response {
+            ConsentResponse::Yes { abandoned } => {
+                self.peer_decision = Some(LeadDecision::Granted {
+                    by: Granter::Peer,
+                    superseded: abandoned,
+                })
+            }
+            ConsentResponse::No(LeadRefusal::Newer) => {
+                self.peer_decision = Some(LeadDecision::Refused {
+                    reason: "the peer has continued with newer data",
+                })
+            }
+            ConsentResponse::No(
+                LeadRefusal::Serving | LeadRefusal::Leads | LeadRefusal::Parted,
+            ) => {
+                self.peer_refused_at = Some(now);
+                if let Some(fence) = &mut self.fence {
+                    fence.peer_refused(now);
+                }
+            }
+        }
+    }
+
+    fn on_witness_reply(&mut self, now: Moment, reply: &witness::Reply) {
+        match reply {
+            witness::Reply::Granted { generation } if *generation == self.consent_request.next => {
+                self.witness_response = WitnessResponse::Granted
+            }
+            witness::Reply::Refused { .. } if self.witness_response == WitnessResponse::Pending => {
+                self.witness_response = WitnessResponse::Refused(now)
+            }
+            // A witness without a record cannot decide, and the reply to a query is irrelevant
+            // here.
+            _ => {}
+        }
+    }
+
+    fn on_tiebreaker_pong(&mut self, now: Moment) {
+        let is_stale = |last: Moment| now.saturating_sub(last) >= self.profile.promote;
+        self.pongs = match self.pongs {
+            Some((first, last)) if !is_stale(last) => Some((first, now)),
+            _ => Some((now, now)),
+        };
+    }
+
+    /// Returns true if the tiebreaker's responses justify a grant.
+    ///
+    /// A tiebreaker keeps no records, so a node that was cut off from it or was paused may already
+    /// have been superseded. Once such a node reaches the tiebreaker it can also reach a live peer,
+    /// so it waits long enough for the peer to respond.
+    fn is_granted_by_tiebreaker(&self, now: Moment) -> bool {
+        let Profile {
+            heartbeat_interval,
+            degrade,
+            promote,
+            peer_timeout,
+            ..
+        } = self.profile;
+        let Some((first, last)) = self.pongs else {
+            return false;
+        };
+        let serving = self.consent_request.from.serving;
+        let min_reachable = if serving {
+            Moment::ZERO
+        } else {
+            heartbeat_interval * 5
+        };
+        // A primary must reach the tiebreaker before the peer can request promotion. Any other node
+        // must reach it with its first pings.
+        let late_after = if serving {
+            promote.saturating_sub(degrade)
+        } else {
+            peer_timeout + min_reachable
+        };
+        let is_late = self.is_late || first.saturating_sub(self.started_at) > late_after;
+        // The tiebreaker must have responded throughout the period, not just once.
+        let reachable_long_enough = last.saturating_sub(first)
+            >= if is_late {
+                promote.max(PEER_CONNECT_TIME)
+            } else {
+                min_reachable
+            };
+        let wait_for_peer = self.peer_seen && !serving;
+        reachable_long_enough
+            && (!wait_for_peer || now.saturating_sub(self.started_at) >= promote * 2)
+    }
+
+    fn lease_holder(&self) -> LeaseHolder {
+        self.consent_request.from.replica.lease_holder
+    }
+
+    /// Returns true if this node holds the lease and may rely on it. After a reboot, the disk may
+    /// have been rolled back, so the witness must confirm if there is one.
+    fn holds_valid_lease(&self) -> bool {
+        self.lease_holder() == LeaseHolder::Here
+            && !(self.consent_request.from.replica.rebooted && self.kind.keeps_records())
+    }
+
+    fn evaluate(&self, now: Moment) -> Option<LeadDecision> {
+        if self.peer_decision.is_some() {
+            return self.peer_decision.clone();
+        }
+        let granted = |by| {
+            Some(LeadDecision::Granted {
+                by,
+                superseded: Vec::new(),
+            })
+        };
+        if self.holds_valid_lease() {
+            return granted(Granter::LocalLease);
+        }
+        // A serving node follows the quorum even if the peer objects. Any other node waits for a
+        // live peer.
+        if self.lease_holder() == LeaseHolder::Peer
+            || self.has_peer_refused(now) && !self.consent_request.from.serving
+        {
+            return None;
+        }
+        let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
+        match (self.kind, self.witness_response) {
+            (QuorumKind::Witness, WitnessResponse::Granted) => granted(Granter::Witness),
+            // Wait before giving up, because the peer's response may show that it has abandoned the
+            // winning claim.
+            (QuorumKind::Witness, WitnessResponse::Refused(at))
+                if now.saturating_sub(at) >= self.profile.peer_timeout =>
+            {
+                Some(LeadDecision::Refused {
+                    reason: "the quorum has granted another generation",
+                })
+            }
+            (QuorumKind::Tiebreaker, _) if peer_timed_out && self.is_granted_by_tiebreaker(now) => {
+                granted(Granter::Tiebreaker)
+            }
+            (QuorumKind::None, _) if peer_timed_out && !self.has_peer_refused(now) => {
+                match self.fence {
+                    None => granted(Granter::NoQuorum),
+                    Some(fence) if fence.is_fenced() => granted(Granter::Fence),
+                    Some(_) => None,
+                }
+            }
+            _ => None,
+        }
+    }
+
+    fn due_messages(&mut self, now: Moment) -> Vec<ArbitrationMessage> {
+        let due =
+            |at: Option<Moment>| at.is_none_or(|at| now.saturating_sub(at) >= self.profile.resend);
+        let (query_peer, query_quorum) = (
+            due(self.peer_queried_at),
+            due(self.quorum_queried_at) && self.may_query_quorum(now),
+        );
+        let mut messages = Vec::new();
+        if query_peer {
+            self.peer_queried_at = Some(now);
+            messages.push(ArbitrationMessage::Peer(self.consent_request.clone()));
+        }
+        if query_quorum {
+            self.quorum_queried_at = Some(now);
+            match self.kind {
+                QuorumKind::None => {
+                    messages.extend(self.fence_query(now).map(ArbitrationMessage::Fence))
+                }
+                QuorumKind::Tiebreaker => messages.push(ArbitrationMessage::Ping),
+                QuorumKind::Witness => {
+                    let Candidate { node, replica, .. } = &self.consent_request.from;
+                    let lineage = replica
+                        .lineage()
+                        .into_iter()
+                        .chain(replica.abandoned_intents.iter().copied())
+                        .collect();
+                    messages.push(ArbitrationMessage::Witness(
+                        witness::WitnessRequest::Claim {
+                            by: *node,
+                            lineage,
+                            next: self.consent_request.next,
+                        },
+                    ));
+                }
+            }
+        }
+        messages
+    }
+
+    fn fence_query(&self, now: Moment) -> Option<FenceQuery> {
+        let from = &self.consent_request.from;
+        let fence = self.fence?;
+        (requirement(&from.replica) == Requirement::Fence)
+            .then(|| fence.query(now, &self.profile, from.serving))
+    }
+
+    /// Returns true if the quorum may be queried. A claim cannot be withdrawn, so a node that is
+    /// not serving tries the peer first. A primary with suspended I/O queries both at once.
+    fn may_query_quorum(&self, now: Moment) -> bool {
+        let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
+        self.lease_holder() != LeaseHolder::Peer
+            && (self.consent_request.from.serving || peer_timed_out && !self.has_peer_refused(now))
+    }
+}
+
+/// A request for the peer's consent. It is sent on every network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsentRequest {
+    /// The current state of the requesting node.
+    pub from: Candidate,
+    /// The generation that it wants to start.
+    pub next: Generation,
+}
+
+/// The response to a consent request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConsentResponse {
+    /// Consent is given, and the responding node is outdated from now on. It abandons its own
+    /// claims, so a later grant of one of them has no effect.
+    Yes {
+        /// The generations that the responding node had requested and now abandons.
+        abandoned: Vec<Generation>,
+    },
+    No(LeadRefusal),
+}
+
+/// The reason for refusing consent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeadRefusal {
+    /// The responding node has newer data, so the requester is permanently outdated.
+    Newer,
+    /// The responding node is serving.
+    Serving,
+    /// The responding node will become primary as soon as it can.
+    Leads,
+    /// The histories have diverged (split brain) or are unrelated.
+    Parted,
+}
+
+/// Decides whether this node consents to the peer's request.
+///
+/// For every `Yes`, including a repeated one, the caller must call
+/// [`crate::replica::Identity::yield_to`], store the result and stop acknowledging operations of
+/// the peer's session before it responds.
+pub fn decide_consent(
+    local: &Candidate,
+    consent_request: &ConsentRequest,
+    resolves_split_brain: bool,
+) -> ConsentResponse {
+    let yes = || ConsentResponse::Yes {
+        abandoned: local.replica.attempts(),
+    };
+    let peer = &consent_request.from;
+    // Consent was already given. It is not enough that the generation is in the history, because it
+    // may have been abandoned or superseded since.
+    if local.replica.yielded_to == Some(consent_request.next) {
+        return yes();
+    }
+    match relation(&local.replica, &peer.replica) {
+        Relation::Ahead => ConsentResponse::No(LeadRefusal::Newer),
+        _ if local.serving => ConsentResponse::No(LeadRefusal::Serving),
+        Relation::Same if peer.serving => yes(),
+        Relation::Behind | Relation::Empty => yes(),
+        Relation::Unrelated => ConsentResponse::No(LeadRefusal::Parted),
+        // An inconsistent copy never blocks the peer.
+        Relation::Same | Relation::Diverged { .. }
+            if local.replica.data == DataState::Inconsistent =>
+        {
+            yes()
+        }
+        Relation::Diverged { .. } if resolves_split_brain && peer.serving => yes(),
+        Relation::Same | Relation::Diverged { .. } => {
+            match elect(local, peer, resolves_split_brain) {
+                Election::Peer => yes(),
+                Election::Local => ConsentResponse::No(LeadRefusal::Leads),
+                Election::NoWinner(_) => ConsentResponse::No(LeadRefusal::Parted),
+            }
+        }
+    }
+}

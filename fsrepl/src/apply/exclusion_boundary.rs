@@ -1,0 +1,440 @@
+//! Renames and links that cross the boundary between excluded and replicated names.
+//!
+//! A file is replicated while at least one of its names is not excluded. A directory has only one
+//! name, which decides for its whole subtree. A rename or link can therefore move an object into or
+//! out of the replicated set. Like any other change, it is acknowledged only when the secondary has
+//! the object.
+//!
+//! - A file that enters the replicated set is sent as ordinary operations. The secondary creates it
+//!   outside the tree, fills it and then names it atomically, possibly replacing another file.
+//!   Readers on the secondary see the old or the new file, never a partial one.
+//! - A directory tree or a large file would keep the directory locked for too long. It is marked
+//!   dirty and the session is closed instead. As with any change in degraded mode, the rename is
+//!   acknowledged once the secondary is recorded as outdated. The next resync transfers the dirty
+//!   objects while the application continues.
+//! - A file that leaves the replicated set is unlinked on the secondary.
+//!
+//! The activity log is always written before the change, so a secondary that disconnects midway
+//! receives the rest in its next resync.
+
+use super::meta::{ObjectStat, name_to_bytes};
+use super::read_directory;
+use super::staging::staging_name;
+use super::volume::{Completion, ReplicatedDir};
+use crate::activity_log::{Aspect, RegionKey};
+use crate::id::{ObjectId, Seq};
+use crate::limits::MAX_STAGED_RENAME_BYTES;
+use crate::objects::{Kind, OpenObject, credentials};
+use crate::op::{Name, Op, Rename, kind};
+use crate::sys::{Sys, cstr};
+use rustix::fd::AsFd;
+use rustix::fs::AtFlags;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
+
+/// A directory entry involved in a rename or link: the parent directory and the name.
+type EntryRef<'a> = (ObjectId, &'a OsStr);
+
+/// The disconnect reason that is reported when a directory tree or a large file crosses the
+/// boundary.
+const RESYNC_REQUIRED_REASON: &str = "a directory or large file was moved between an excluded and a replicated path; the secondary will be resynced";
+
+/// The effect of a rename on the set of excluded objects.
+pub(super) struct BoundaryCrossing {
+    /// Whether the source and the destination, respectively, are excluded.
+    excluded: (bool, bool),
+    /// True if the change is deferred to a resync instead of being sent as operations.
+    needs_resync: bool,
+    /// The regions that will differ on the secondary, in addition to the entries of both parent
+    /// directories.
+    pub(super) dirty_keys: Vec<RegionKey>,
+    /// Directories whose subtrees may contain newly excluded objects.
+    subtrees: Vec<ObjectId>,
+}
+
+fn is_file((_, stat): &ObjectStat) -> bool {
+    Kind::from_mode(stat.st_mode) != Kind::Directory
+}
+
+impl ReplicatedDir {
+    /// Returns true if replication is enabled and at least one exclude pattern is configured.
+    pub(super) fn has_exclusions(&self) -> bool {
+        self.sink.is_some() && !self.exclude.is_empty()
+    }
+
+    /// Records that `id` was found under an excluded name. A previously replicated file becomes
+    /// local if all its remaining names are excluded.
+    pub(crate) fn record_excluded_name(&self, (id, stat): &ObjectStat, (dir, name): EntryRef<'_>) {
+        let objects = &self.objects;
+        if !is_file(&(*id, *stat)) {
+            return objects.table.set_local(*id);
+        }
+        objects.outside.insert(*id, dir, name);
+        self.make_local_if_fully_excluded(*id);
+    }
+
+    /// Stops replicating the file if all its remaining names are excluded.
+    pub(super) fn make_local_if_fully_excluded(&self, id: ObjectId) {
+        let objects = &self.objects;
+        while !objects.table.is_local(id) {
+            let crossed = objects.outside.crossing_count();
+            if !self.has_only_excluded_names(id) {
+                return;
+            }
+            // The file may be gaining a replicated name concurrently, so retry if the crossing
+            // counter has changed.
+            objects
+                .table
+                .set_local_if(id, || objects.outside.crossing_count() == crossed);
+        }
+    }
+
+    fn has_only_excluded_names(&self, id: ObjectId) -> bool {
+        credentials::as_root();
+        let stat = self
+            .objects
+            .open_for_metadata(id)
+            .and_then(|fd| rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH));
+        let Ok(stat) = stat else { return false };
+        let excluded = |(dir, name): &(ObjectId, std::ffi::OsString)| {
+            let Ok(open_dir) = self.objects.get_or_open(*dir) else {
+                return false;
+            };
+            let found = cstr(name)
+                .and_then(|path| rustix::fs::statat(&*open_dir, &*path, AtFlags::SYMLINK_NOFOLLOW));
+            found.is_ok_and(|found| found.st_ino == stat.st_ino)
+                && self.is_name_excluded(*dir, open_dir.as_fd(), name)
+        };
+        let names = self.objects.outside.names_of(id);
+        stat.st_nlink > 0
+            && names.len() as u64 >= stat.st_nlink
+            && names.iter().filter(|name| excluded(name)).count() as u64 >= stat.st_nlink
+    }
+
+    /// Records that the object has a name that is not excluded. The caller holds the lock of the
+    /// object or of its directory.
+    pub(crate) fn mark_replicated(&self, id: ObjectId) {
+        self.objects.outside.record_crossing();
+        self.objects.table.update(id, |entry| entry.local = false);
+    }
+
+    /// Records that a resync found these previously excluded objects under replicated names.
+    ///
+    /// They are marked dirty before their `local` flag is cleared, because the session may end
+    /// before they are transferred and the secondary's copies may be stale.
+    pub(crate) fn record_newly_replicated(&self, found: &[(ObjectId, Kind)]) -> Sys<()> {
+        let keys = found.iter().flat_map(|(id, kind)| {
+            let aspect = if *kind == Kind::Directory {
+                Aspect::Entries
+            } else {
+                Aspect::Content
+            };
+            [
+                RegionKey::object(aspect, *id),
+                RegionKey::object(Aspect::Attrs, *id),
+            ]
+        });
+        let tracked = self.begin_op();
+        tracked.mark_keys(&keys.collect::<Vec<_>>())?;
+        tracked.finish(0);
+        found.iter().for_each(|(id, _)| self.mark_replicated(*id));
+        Ok(())
+    }
+
+    /// Returns true if the name is excluded.
+    pub(super) fn is_excluded_entry(&self, (dir, name): EntryRef<'_>) -> Sys<bool> {
+        Ok(self.has_exclusions()
+            && self.is_name_excluded(dir, self.objects.get_or_open(dir)?.as_fd(), name))
+    }
+
+    /// Returns the regions to mark dirty for a file that enters the replicated set, and whether its
+    /// transfer must be deferred to a resync. It is deferred if the file exceeds
+    /// `MAX_STAGED_RENAME_BYTES` or the secondary does not support staging.
+    pub(super) fn plan_inbound_transfer(&self, id: ObjectId) -> Sys<(Vec<RegionKey>, bool)> {
+        let stat = self.objects.stat(id)?;
+        let can_stage = self.resync_state.supports_staging.load(SeqCst);
+        let keys = vec![
+            RegionKey::object(Aspect::Content, id),
+            RegionKey::object(Aspect::Attrs, id),
+        ];
+        Ok((
+            keys,
+            !can_stage
+                || Kind::from_mode(stat.st_mode) == Kind::File
+                    && stat.st_size as u64 > MAX_STAGED_RENAME_BYTES,
+        ))
+    }
+
+    /// Determines how a rename crosses the exclusion boundary. Returns `None` if it does not. The
+    /// caller holds the locks of the objects involved.
+    pub(super) fn classify_crossing(
+        &self,
+        from: EntryRef<'_>,
+        to: EntryRef<'_>,
+        moved: &ObjectStat,
+        other: Option<&ObjectStat>,
+    ) -> Sys<Option<BoundaryCrossing>> {
+        if !self.has_exclusions() {
+            return Ok(None);
+        }
+        // Objects in a directory that entered the replicated set count as excluded until a resync
+        // reaches them.
+        let is_local = |found: &ObjectStat| self.objects.table.is_local(found.0);
+        let excluded = (
+            self.is_excluded_entry(from)? || is_local(moved),
+            self.is_excluded_entry(to)? || other.is_some_and(is_local),
+        );
+        let mut crossing = BoundaryCrossing {
+            excluded,
+            needs_resync: false,
+            dirty_keys: Vec::new(),
+            subtrees: Vec::new(),
+        };
+        let path = |(dir, name): EntryRef<'_>| -> Sys<PathBuf> {
+            Ok(self
+                .exclude
+                .path_of(self.objects.get_or_open(dir)?.as_fd())
+                .join(name))
+        };
+        let (old, new) = (path(from)?, path(to)?);
+        let moves = [
+            Some((moved, &old, &new, excluded)),
+            other.map(|other| (other, &new, &old, (excluded.1, excluded.0))),
+        ];
+        for (found, old_path, new_path, excluded) in moves.into_iter().flatten() {
+            match excluded {
+                (true, true) => {}
+                (true, false) if is_file(found) => {
+                    if self.objects.table.is_local(found.0) {
+                        let (keys, needs_resync) = self.plan_inbound_transfer(found.0)?;
+                        crossing.dirty_keys.extend(keys);
+                        crossing.needs_resync |= needs_resync;
+                    } else {
+                        crossing.needs_resync |= !self.resync_state.supports_staging.load(SeqCst);
+                    }
+                }
+                (false, _) if is_file(found) => {}
+                (false, false) if self.exclude.has_same_exclusions(old_path, new_path) => {}
+                (false, false) => {
+                    crossing.needs_resync = true;
+                    crossing.subtrees.push(found.0);
+                    self.collect_affected_dirs(
+                        found.0,
+                        old_path,
+                        new_path,
+                        &mut crossing.dirty_keys,
+                    )?;
+                }
+                (true, false) => {
+                    crossing.needs_resync = true;
+                    crossing
+                        .dirty_keys
+                        .push(RegionKey::object(Aspect::Entries, found.0));
+                }
+                (false, true) => {
+                    crossing.needs_resync = true;
+                    crossing.subtrees.push(found.0);
+                }
+            }
+        }
+        Ok((crossing.needs_resync || excluded != (false, false)).then_some(crossing))
+    }
+
+    /// Adds to `keys` each directory at or below `top` that contains a name whose exclusion changes
+    /// when `top` moves from `old_path` to `new_path`.
+    fn collect_affected_dirs(
+        &self,
+        top: ObjectId,
+        old_path: &Path,
+        new_path: &Path,
+        keys: &mut Vec<RegionKey>,
+    ) -> Sys<()> {
+        credentials::as_root();
+        let mut pending = vec![(top, old_path.to_owned(), new_path.to_owned())];
+        while let Some((dir, old_path, new_path)) = pending.pop() {
+            let open_dir = self.objects.open_for_reading(dir)?;
+            let mut differs = false;
+            for entry in read_directory(&open_dir)? {
+                let (old_path, new_path) = (old_path.join(&entry.name), new_path.join(&entry.name));
+                let excluded = (
+                    self.exclude.covers_path(&old_path),
+                    self.exclude.covers_path(&new_path),
+                );
+                differs |= excluded.0 != excluded.1;
+                if excluded != (false, false)
+                    || self.exclude.has_same_exclusions(&old_path, &new_path)
+                {
+                    continue;
+                }
+                let path = cstr(&entry.name)?;
+                let Ok(stat) = rustix::fs::statat(&*open_dir, &*path, AtFlags::SYMLINK_NOFOLLOW)
+                else {
+                    continue;
+                };
+                if Kind::from_mode(stat.st_mode) == Kind::Directory {
+                    pending.push((
+                        self.identify(dir, &open_dir, &entry.name, &path)?.0,
+                        old_path,
+                        new_path,
+                    ));
+                }
+            }
+            if differs {
+                keys.push(RegionKey::object(Aspect::Entries, dir));
+            }
+        }
+        Ok(())
+    }
+
+    /// Replicates a rename that crosses the exclusion boundary. `from` and `to` are the parent
+    /// directories. `replaced` is the object that had the destination name. After an exchange, it
+    /// has the source name.
+    pub(super) fn send_crossing(
+        &self,
+        (body, from, to): (&Rename, &OpenObject, &OpenObject),
+        moved: &ObjectStat,
+        replaced: Option<&ObjectStat>,
+        crossing: &BoundaryCrossing,
+        done: Completion,
+    ) -> Seq {
+        let exchanged = replaced.filter(|_| body.flags & libc::RENAME_EXCHANGE != 0);
+        let time = self
+            .send_dir_time(crossing.excluded.0, from.id, from)
+            .max(self.send_dir_time(crossing.excluded.1, to.id, to));
+        let seq = if crossing.needs_resync {
+            let entering = [
+                (!crossing.excluded.1).then_some(moved),
+                exchanged.filter(|_| !crossing.excluded.0),
+            ];
+            entering
+                .into_iter()
+                .flatten()
+                .for_each(|(id, _)| self.mark_replicated(*id));
+            self.defer_to_resync(done)
+        } else {
+            match (crossing.excluded, exchanged) {
+                ((true, false), _) => self.send_inbound(moved, &body.to, done),
+                ((false, true), Some(other)) => self.send_inbound(other, &body.from, done),
+                ((false, true), None) => self.send_outbound(moved, &body.from, done),
+                _ => self.send(true, done, |_| None),
+            }
+        };
+        let (old, new) = (
+            OsStr::from_bytes(&body.from.name),
+            OsStr::from_bytes(&body.to.name),
+        );
+        if crossing.excluded.0 {
+            self.objects.outside.remove(moved.0, from.id, old);
+            exchanged
+                .into_iter()
+                .for_each(|other| self.record_excluded_name(other, (from.id, old)));
+        }
+        if crossing.excluded.1 {
+            replaced
+                .into_iter()
+                .for_each(|(id, _)| self.objects.outside.remove(*id, to.id, new));
+            self.record_excluded_name(moved, (to.id, new));
+        }
+        seq.max(time)
+    }
+
+    /// Replicates a hard link that gives a previously excluded file its first replicated name.
+    pub(super) fn send_link_from_excluded(
+        &self,
+        found: &ObjectStat,
+        at: &Name,
+        done: Completion,
+    ) -> Seq {
+        match self.plan_inbound_transfer(found.0) {
+            Ok((_, false)) => self.send_inbound(found, at, done),
+            _ => {
+                self.mark_replicated(found.0);
+                self.defer_to_resync(done)
+            }
+        }
+    }
+
+    /// Disconnects the secondary, so that the next resync transfers the change. The request is
+    /// acknowledged once the secondary is recorded as outdated.
+    pub(super) fn defer_to_resync(&self, done: Completion) -> Seq {
+        if let Some(sink) = &self.sink {
+            sink.disconnect(RESYNC_REQUIRED_REASON, "excluded_renamed");
+        }
+        self.send(false, done, |_| None)
+    }
+
+    /// Updates the exclusion state of the cached objects below the directories that a rename moved.
+    /// The caller must not hold any object lock.
+    pub(super) fn refresh_subtree_exclusions(&self, crossing: &BoundaryCrossing) {
+        credentials::as_root();
+        let mut pending = crossing.subtrees.clone();
+        while let Some(dir) = pending.pop() {
+            let Ok(open_dir) = self.objects.get_or_open(dir) else {
+                continue;
+            };
+            let entries = {
+                // With the lock held, a concurrently created entry either has its ID already or
+                // will be classified by the new path.
+                let _guard = self.objects.locks.lock_one(dir);
+                read_directory(&open_dir).unwrap_or_default()
+            };
+            for entry in entries {
+                // An object that is not cached is classified by its new path on its first lookup.
+                let Some(id) = self.objects.table.cached_by_inode(entry.inode) else {
+                    continue;
+                };
+                let Ok(stat) = self.objects.stat(id) else {
+                    continue;
+                };
+                if self.is_name_excluded(dir, open_dir.as_fd(), &entry.name) {
+                    self.record_excluded_name(&(id, stat), (dir, &entry.name));
+                }
+                if Kind::from_mode(stat.st_mode) == Kind::Directory {
+                    pending.push(id);
+                }
+            }
+        }
+    }
+
+    /// Replicates the name `at`, which is not excluded, of a file that comes from an excluded name.
+    /// Any file that had the name is replaced.
+    pub(super) fn send_inbound(&self, found: &ObjectStat, at: &Name, done: Completion) -> Seq {
+        let id = found.0;
+        let is_new = self.objects.table.is_local(id);
+        self.mark_replicated(id);
+        if is_new {
+            return self.send_new_object(id, at, done);
+        }
+        self.send_if_in_sync(&|| Op::new(kind::LINK, id).body(&staging_name(id)));
+        self.name_staged((id, &found.1), at, false, done)
+    }
+
+    /// Sends an object that the secondary does not have and names it `at`. The caller holds the
+    /// locks of the object and the directory.
+    pub(super) fn send_new_object(&self, id: ObjectId, at: &Name, done: Completion) -> Seq {
+        match self.stage(id).and_then(|()| self.objects.stat(id)) {
+            Ok(stat) => self.name_staged((id, &stat), at, true, done),
+            Err(err) => {
+                tracing::warn!(%id, %err, "failed to read a file for replication; a resync will send it");
+                self.defer_to_resync(done)
+            }
+        }
+    }
+
+    /// Replicates the removal of the name `at` from a file that was renamed to an excluded name.
+    fn send_outbound(&self, (id, _): &ObjectStat, at: &Name, done: Completion) -> Seq {
+        let name = Name {
+            parent: at.parent,
+            name: name_to_bytes(OsStr::from_bytes(&at.name)),
+            parent_mtime: at.parent_mtime,
+        };
+        self.send(false, done, |sync| match sync {
+            None => Some(Op::new(kind::UNLINK, *id).body(&name)),
+            Some(epoch) => self
+                .entries_in_sync(at.parent, epoch)
+                .then(|| Op::new(kind::PARK, *id).body(&name)),
+        })
+    }
+}

@@ -1,0 +1,427 @@
+//! Conflict copies. Before a resync overwrites data that only this replica has, the data is
+//! preserved in a browsable tree (`.understudy/kept/ID/tree`), where it stays until an operator
+//! removes it.
+//!
+//! The data of a replica that diverged while degraded is copied ([`diverged`]). Data that is
+//! unrelated to the peer's is moved there unchanged ([`unrelated`]). The [`snapshot`] module holds
+//! the pre-resync snapshot, which shares the copying code.
+
+pub mod copy;
+mod differing;
+mod diverged;
+mod newest;
+mod selected;
+pub mod snapshot;
+mod unrelated;
+
+pub use copy::CopyError;
+pub use differing::preserve;
+pub use diverged::{can_copy_everything, has_dirty_objects, preserve_changes};
+pub use newest::{NewestFile, NewestFiles};
+pub use selected::preserve_selected;
+pub use unrelated::{count_moved, measure_tree, move_into_copy, record_move_intent};
+
+pub(crate) use unrelated::walk;
+
+use crate::apply::Exclude;
+use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, MAX_MANIFEST_BYTES};
+use crate::objects::trees::remove_tree;
+use crate::sys::Sys;
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, openat};
+use rustix::io::Errno;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::ffi::{CStr, CString};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::sync::atomic::AtomicBool;
+use std::time::SystemTime;
+use uuid::Uuid;
+
+const COPIES_DIR: &CStr = c"kept";
+const MANIFEST: &CStr = c"manifest.json";
+/// The temporary name of a manifest while it is being written.
+const MANIFEST_TEMP: &CStr = c"manifest.next";
+const TREE: &CStr = c"tree";
+const SCHEMA: u64 = 1;
+
+/// A space limit for a copy, and the totals copied so far.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    limit: u64,
+    /// Bytes copied, counted as if no blocks were shared by reflinks.
+    pub bytes: u64,
+    /// The number of files, links and device nodes copied.
+    pub files: u64,
+    /// The number of directories created.
+    pub directories: u64,
+}
+
+impl Budget {
+    /// Creates a budget of `limit` bytes.
+    pub fn with_limit(limit: u64) -> Budget {
+        Budget {
+            limit,
+            bytes: 0,
+            files: 0,
+            directories: 0,
+        }
+    }
+
+    /// Creates a budget of the free space on the file system of `root`, divided by
+    /// [`CONFLICT_COPY_SPACE_DIVISOR`].
+    pub fn from_free_space(root: impl AsFd) -> Sys<Budget> {
+        let free = rustix::fs::fstatvfs(root)?;
+        Ok(Budget::with_limit(
+            free.f_bavail * free.f_frsize / CONFLICT_COPY_SPACE_DIVISOR,
+        ))
+    }
+
+    fn charge(&mut self, bytes: u64) -> Result<(), CopyError> {
+        self.bytes += bytes;
+        if self.bytes > self.limit {
+            Err(CopyError::Budget(self.limit))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// The description of a conflict copy, stored beside it as `manifest.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The version of this format.
+    pub schema: u64,
+    /// The name of the conflict copy.
+    pub id: String,
+    /// The creation time (RFC 3339).
+    pub time: String,
+    /// The reason for the copy, as text for the operator.
+    pub reason: String,
+    /// The generation whose data was replaced.
+    pub generation: Uuid,
+    /// The session whose obligation this copy fulfils, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<u64>,
+    /// The number of files, links and device nodes in the copy.
+    pub files: u64,
+    /// The number of directories in the copy.
+    pub directories: u64,
+    /// The size of the copy in bytes.
+    pub bytes: u64,
+    /// The paths of directories in which entries were added, renamed or removed. They are listed
+    /// because a copy cannot represent a removal.
+    pub renamed_in: Vec<String>,
+    /// The most recently modified files, recorded once so that listing does not have to walk the
+    /// tree.
+    #[serde(default)]
+    pub newest_files: Vec<NewestFile>,
+    /// True if the copy holds the whole directory, not only the changed objects.
+    #[serde(default)]
+    pub whole: bool,
+    /// The progress of an unfinished move. The next session completes the move; such a copy is
+    /// never removed automatically.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<MoveStage>,
+}
+
+/// The fields of a [`Manifest`] that state where a conflict copy comes from.
+#[derive(Clone, Copy, Debug)]
+pub struct Provenance<'a> {
+    /// The generation of the copied data, or nil if the data belongs to none.
+    pub generation: Uuid,
+    /// The session whose obligation the copy fulfils, if any.
+    pub session: Option<u64>,
+    /// Why the copy was made, for the operator.
+    pub reason: &'a str,
+}
+
+/// The stages of moving a directory's content into a conflict copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveStage {
+    /// The top-level entries are being moved.
+    Names,
+    /// The entries have been moved, and excluded files are being returned to the directory.
+    Excluded,
+    /// The move is complete, and the content is being counted.
+    Counted,
+}
+
+/// A conflict copy under construction. It is durable and listed only after it has been finished.
+pub struct CopyBuilder {
+    copies_dir: OwnedFd,
+    id: CString,
+    tree: OwnedFd,
+    /// The space limit and the totals copied so far.
+    pub budget: Budget,
+}
+
+fn open_copies_dir(meta_dir: impl AsFd) -> Sys<OwnedFd> {
+    match mkdirat(&meta_dir, COPIES_DIR, Mode::RWXU) {
+        Ok(()) | Err(Errno::EXIST) => copy::open_directory(meta_dir.as_fd(), COPIES_DIR),
+        Err(err) => Err(err),
+    }
+}
+
+impl CopyBuilder {
+    /// Creates an empty conflict copy for `generation` in the replica's metadata directory.
+    fn begin(meta_dir: impl AsFd, generation: Uuid, budget: Budget) -> Sys<CopyBuilder> {
+        let copies_dir = open_copies_dir(meta_dir)?;
+        let time = humantime::format_rfc3339_seconds(SystemTime::now())
+            .to_string()
+            .replace([':', '-'], "");
+        let generation_hex = generation.simple().to_string();
+        for number in 0..100 {
+            let id = CString::new(format!(
+                "{time}-{}{}",
+                &generation_hex[..8],
+                if number == 0 {
+                    String::new()
+                } else {
+                    format!("-{number}")
+                }
+            ));
+            let Ok(id) = id else { return Err(Errno::INVAL) };
+            match mkdirat(&copies_dir, &id, Mode::RWXU) {
+                Ok(()) => {
+                    let copy_dir = copy::open_directory(copies_dir.as_fd(), &id)?;
+                    crate::faults::step("copy-create")?;
+                    mkdirat(&copy_dir, TREE, Mode::RWXU)?;
+                    let tree = copy::open_directory(copy_dir.as_fd(), TREE)?;
+                    return Ok(CopyBuilder {
+                        copies_dir,
+                        id,
+                        tree,
+                        budget,
+                    });
+                }
+                Err(Errno::EXIST) => {}
+                Err(err) => return Err(err),
+            }
+        }
+        Err(Errno::EXIST)
+    }
+
+    /// Returns the directory into which files are copied.
+    pub fn tree(&self) -> BorrowedFd<'_> {
+        self.tree.as_fd()
+    }
+
+    fn manifest(&self, generation: Uuid, reason: &str) -> Manifest {
+        Manifest {
+            schema: SCHEMA,
+            id: self.id.to_string_lossy().into_owned(),
+            time: humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
+            reason: reason.to_owned(),
+            generation,
+            session: None,
+            files: self.budget.files,
+            directories: self.budget.directories,
+            bytes: self.budget.bytes,
+            newest_files: Vec::new(),
+            renamed_in: Vec::new(),
+            whole: false,
+            moving: None,
+        }
+    }
+
+    /// Flushes the copy and writes its manifest. An empty copy is removed, and `None` is returned.
+    fn finish(
+        self,
+        provenance: Provenance<'_>,
+        renamed_in: Vec<String>,
+        whole: bool,
+    ) -> io::Result<Option<Manifest>> {
+        if self.budget.files + self.budget.directories == 0 && renamed_in.is_empty() {
+            self.abort()?;
+            return Ok(None);
+        }
+        // The list is informational, so a failure to build it is ignored.
+        let newest_files = unrelated::measure_tree(self.tree(), Budget::with_limit(u64::MAX))
+            .ok()
+            .flatten()
+            .map(|(_, newest)| newest)
+            .unwrap_or_default();
+        let manifest = Manifest {
+            renamed_in,
+            newest_files,
+            whole,
+            session: provenance.session,
+            ..self.manifest(provenance.generation, provenance.reason)
+        };
+        crate::sys::syncfs(&self.tree)?;
+        manifest.store(&self.copies_dir)?;
+        Ok(Some(manifest))
+    }
+
+    /// Removes the unfinished copy.
+    pub fn abort(self) -> Sys<()> {
+        remove_tree(&self.copies_dir, &self.id, &AtomicBool::new(false))
+    }
+}
+
+impl Manifest {
+    /// Replaces the manifest atomically. It is durable when this returns.
+    fn store(&self, copies_dir: &OwnedFd) -> io::Result<()> {
+        let id = CString::new(self.id.as_str())?;
+        let copy_dir = copy::open_directory(copies_dir.as_fd(), &id)?;
+        let flags =
+            OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mut file = File::from(openat(
+            &copy_dir,
+            MANIFEST_TEMP,
+            flags,
+            Mode::RUSR | Mode::WUSR,
+        )?);
+        crate::faults::step("manifest-write")?;
+        file.write_all(&serde_json::to_vec_pretty(self)?)?;
+        file.sync_all()?;
+        crate::faults::step("manifest-rename")?;
+        rustix::fs::renameat(&copy_dir, MANIFEST_TEMP, &copy_dir, MANIFEST)?;
+        crate::faults::step("manifest-flush")?;
+        rustix::fs::fsync(&copy_dir)?;
+        Ok(rustix::fs::fsync(copies_dir)?)
+    }
+}
+
+/// Returns the conflict copies of a replica, oldest first. A copy without a manifest is unfinished
+/// and is not listed.
+pub fn list(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
+    let copies_dir = match copy::open_directory(meta_dir.as_fd(), COPIES_DIR) {
+        Err(Errno::NOENT) => return Ok(Vec::new()),
+        manifest_b => manifest_b?,
+    };
+    let mut manifests = Vec::new();
+    for id in copy::list_names(copies_dir.as_fd())? {
+        if let Some(manifest) = read_manifest(&copies_dir, &id)? {
+            manifests.push(manifest);
+        }
+    }
+    manifests.sort_by(|manifest_a: &Manifest, manifest_b| {
+        (&manifest_a.time, &manifest_a.id).cmp(&(&manifest_b.time, &manifest_b.id))
+    });
+    Ok(manifests)
+}
+
+fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>> {
+    let copy_dir = copy::open_directory(copies_dir.as_fd(), id)?;
+    let file = match openat(
+        &copy_dir,
+        MANIFEST,
+        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) {
+        Err(Errno::NOENT) => return Ok(None),
+        other => File::from(other?),
+    };
+    let mut bytes = Vec::new();
+    file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes)?;
+    // The tree may be the only copy of its data, so it is listed even if its manifest is corrupt.
+    Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|err| {
+        Manifest {
+            schema: SCHEMA,
+            id: id.to_string_lossy().into_owned(),
+            time: String::new(),
+            reason: format!("invalid manifest: {err}"),
+            generation: Uuid::nil(),
+            session: None,
+            files: 0,
+            directories: 0,
+            bytes: 0,
+            newest_files: Vec::new(),
+            renamed_in: Vec::new(),
+            whole: false,
+            moving: None,
+        }
+    })))
+}
+
+/// Copies the content of the conflict copy `id` into the empty directory `to`. Returns `None` if
+/// there is no such copy.
+pub fn export(
+    meta_dir: impl AsFd,
+    id: &str,
+    to: BorrowedFd<'_>,
+) -> Result<Option<Manifest>, CopyError> {
+    let to_copy_error =
+        |err: io::Error| CopyError::System(Errno::from_io_error(&err).unwrap_or(Errno::IO));
+    let Some(tree) = list(&meta_dir)
+        .map_err(to_copy_error)?
+        .into_iter()
+        .find(|tree| tree.id == id)
+    else {
+        return Ok(None);
+    };
+    let from = unrelated::open_tree(&open_copies_dir(meta_dir)?, &tree).map_err(to_copy_error)?;
+    let mut budget = Budget::with_limit(u64::MAX);
+    for name in copy::list_names(from.as_fd())? {
+        copy::copy_tree(from.as_fd(), &name, to, &Exclude::default(), &mut budget)?;
+    }
+    copy::copy_attributes(from.as_fd(), to)?;
+    crate::sys::syncfs(to)?;
+    Ok(Some(tree))
+}
+
+/// Removes the conflict copy `id`. Returns false if there is no such copy.
+///
+/// # Errors
+/// `EBUSY` while files are still to be moved into it: its manifest is then the only record that the
+/// directory's content must not be overwritten.
+pub fn remove(meta_dir: impl AsFd, id: &str) -> io::Result<bool> {
+    let copies_dir = open_copies_dir(meta_dir)?;
+    let is_valid_id = !id.is_empty()
+        && id
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let Some(name) = is_valid_id.then(|| CString::new(id).ok()).flatten() else {
+        return Ok(false);
+    };
+    match rustix::fs::statat(&copies_dir, &*name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => return Ok(false),
+        other => drop(other?),
+    }
+    let moving = read_manifest(&copies_dir, &name)?.and_then(|manifest| manifest.moving);
+    if matches!(moving, Some(MoveStage::Names | MoveStage::Excluded)) {
+        return Err(Errno::BUSY.into());
+    }
+    discard(&copies_dir, &name)?;
+    Ok(true)
+}
+
+/// Removes all conflict copies, including unfinished ones.
+pub fn remove_all(meta_dir: impl AsFd) -> io::Result<()> {
+    let copies_dir = match copy::open_directory(meta_dir.as_fd(), COPIES_DIR) {
+        Err(Errno::NOENT) => return Ok(()),
+        other => other?,
+    };
+    let ids = copy::list_names(copies_dir.as_fd())?;
+    Ok(ids.iter().try_for_each(|id| discard(&copies_dir, id))?)
+}
+
+/// Removes the manifest first, so that a partly removed tree is never listed as complete.
+fn discard(copies_dir: &OwnedFd, id: &CStr) -> Sys<()> {
+    let never_cancelled = AtomicBool::new(false);
+    match copy::open_directory(copies_dir.as_fd(), id) {
+        Ok(dir) => {
+            remove_tree(&dir, MANIFEST, &never_cancelled)?;
+            rustix::fs::fsync(&dir)?;
+        }
+        Err(Errno::NOTDIR | Errno::LOOP) => {}
+        Err(err) => return Err(err),
+    }
+    remove_tree(copies_dir, id, &never_cancelled)?;
+    rustix::fs::fsync(copies_dir)
+}
+
+/// Removes the unfinished copies (those without a manifest) that a killed engine left behind.
+pub fn remove_unfinished(meta_dir: impl AsFd) -> io::Result<()> {
+    let copies_dir = open_copies_dir(meta_dir)?;
+    for id in copy::list_names(copies_dir.as_fd())? {
+        if read_manifest(&copies_dir, &id)?.is_none() {
+            remove_tree(&copies_dir, &id, &AtomicBool::new(false))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,421 @@
+//! The pre-resync snapshot: the last consistent state of a secondary. While a resync changes the
+//! tree, the old data is first saved in `.understudy/consistent`, so that it can be restored if the
+//! resync never completes.
+//!
+//! Before an operation from the primary changes the tree, it calls a hook of
+//! [`crate::objects::SnapshotWriter`] (implemented in [`save`]). When the hook returns, the old
+//! data is durable in the undo log ([`log`]). Objects that would be deleted are moved into the
+//! snapshot instead. [`rollback`] restores everything in the log. The records describe the target
+//! state rather than the steps to reach it, so an interrupted rollback can be restarted.
+//!
+//! The size of the snapshot is limited. When the limit is reached or something cannot be saved, the
+//! snapshot is durably abandoned before the change is made. The resync does not wait or fail for
+//! the sake of the snapshot.
+
+mod log;
+mod rollback;
+mod save;
+#[cfg(test)]
+mod tests;
+
+pub use log::{Consistency, Stage, UndoHeader};
+pub use rollback::{RollbackReport, roll_back};
+
+use super::copy;
+use crate::faults::step;
+use crate::id::IdSet;
+use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_SAVE_AHEAD};
+use crate::objects::Kind;
+use crate::objects::trees::remove_tree;
+use crate::sys::Sys;
+use log::{UndoLog, UndoRecord};
+use parking_lot::Mutex;
+use rustc_hash::{FxHashMap, FxHashSet};
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{Mode, mkdirat};
+use rustix::io::Errno;
+use save::RangeSet;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::ffi::{CStr, CString};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use uuid::Uuid;
+
+const SNAPSHOT_DIR: &CStr = c"consistent";
+/// The name of a discarded snapshot until it is deleted.
+const DISCARDED_DIR: &CStr = c"consistent.dropped";
+/// The directory for objects that the resync has removed from the tree.
+const REMOVED_DIR: &CStr = c"gone";
+/// The directory for reflink clones, each named after the inode of its original.
+const CLONES_DIR: &CStr = c"clones";
+/// The directory for objects that a rollback has moved out of the tree.
+const DISPLACED_DIR: &CStr = c"aside";
+
+/// The original size and the saved ranges of a file in the snapshot.
+#[derive(Default)]
+struct OriginalFile {
+    size: u64,
+    saved: RangeSet,
+    cloned: bool,
+    /// The end offset of the last change, and the length in bytes of the sequential run that led up
+    /// to it.
+    sequential_run: (u64, u64),
+}
+
+impl OriginalFile {
+    /// Records a change of the range `from..to` and returns the offset up to which to save.
+    ///
+    /// A sequential rewrite would otherwise need one flush per chunk, so the length of the current
+    /// sequential run is saved in advance, like readahead. These bytes count against the budget
+    /// even if they are never overwritten.
+    fn extend_save_range(&mut self, from: u64, to: u64) -> u64 {
+        let run = if from == self.sequential_run.0 {
+            self.sequential_run.1 + (to - from)
+        } else {
+            0
+        };
+        self.sequential_run = (to, run);
+        to.saturating_add(run.min(SNAPSHOT_SAVE_AHEAD))
+            .min(self.size)
+    }
+}
+
+struct Inner {
+    log: UndoLog,
+    /// Hashes of the saved directory entries (directory inode and name).
+    names: FxHashSet<u128>,
+    /// The inode numbers of objects whose attributes have been saved.
+    objects: IdSet,
+    files: FxHashMap<u64, OriginalFile>,
+    /// The inode numbers of objects created since the snapshot began.
+    created: IdSet,
+    /// The inode numbers of directories that are not part of the replicated tree.
+    external_dirs: FxHashSet<u64>,
+    records: usize,
+    used_bytes: u64,
+    last_removed_number: u64,
+    /// Whether the file system supports reflinks. `None` until the first attempt.
+    supports_reflink: Option<bool>,
+    /// The reason for abandoning the snapshot, set while it is incomplete but the log on disk does
+    /// not record that yet. No change may be made until it does.
+    abandoning: Option<String>,
+}
+
+/// An open pre-resync snapshot, which saves old data before the tree is changed.
+pub struct PreResyncSnapshot {
+    snapshot_dir: OwnedFd,
+    removed_dir: OwnedFd,
+    clones_dir: OwnedFd,
+    inner: Mutex<Inner>,
+    active: AtomicBool,
+    /// The number of a save to skip, as a negative control for the tests.
+    #[cfg(test)]
+    pub skip_save: AtomicU64,
+    saves: AtomicU64,
+}
+
+/// The state of a pre-resync snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotState {
+    /// The snapshot can be restored.
+    Kept,
+    /// The snapshot was abandoned and cannot be restored.
+    GivenUp,
+}
+
+/// The status of a pre-resync snapshot, as reported to the operator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SnapshotStatus {
+    /// Whether the snapshot can be restored.
+    pub state: SnapshotState,
+    /// The reason why the snapshot was abandoned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The generation of the data in the snapshot.
+    pub generation: Uuid,
+    /// The time at which the snapshot was taken (RFC 3339).
+    pub since: String,
+    /// The size limit in bytes.
+    pub budget_bytes: u64,
+    /// The size in bytes. Present only if this engine is running or has run a session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    /// The snapshot was taken after a crash and is only guaranteed to hold flushed data.
+    #[serde(default)]
+    pub crash_consistent: bool,
+}
+
+fn create_or_open_dir(parent: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
+    match mkdirat(&parent, name, Mode::RWXU) {
+        Ok(()) | Err(Errno::EXIST) => copy::open_directory(parent.as_fd(), name),
+        Err(err) => Err(err),
+    }
+}
+
+fn open_snapshot_dir(meta_dir: impl AsFd) -> Sys<Option<OwnedFd>> {
+    match copy::open_directory(meta_dir.as_fd(), SNAPSHOT_DIR) {
+        Ok(snapshot_dir) => Ok(Some(snapshot_dir)),
+        Err(Errno::NOENT) => Ok(None),
+        Err(err) => Err(err),
+    }
+}
+
+/// Returns the default size limit in bytes: the current free space divided by
+/// [`CONFLICT_COPY_SPACE_DIVISOR`].
+pub fn default_budget(root: impl AsFd) -> Sys<u64> {
+    let free = rustix::fs::fstatvfs(root)?;
+    Ok(free.f_bavail * free.f_frsize / CONFLICT_COPY_SPACE_DIVISOR)
+}
+
+/// Creates an empty undo log for the current, consistent state, replacing any previous snapshot.
+/// The snapshot becomes active with [`PreResyncSnapshot::open`].
+pub fn prepare(meta_dir: &OwnedFd, header: UndoHeader) -> io::Result<()> {
+    discard(meta_dir)?;
+    let snapshot_dir = create_or_open_dir(meta_dir, SNAPSHOT_DIR)?;
+    step("snapshot-create")?;
+    UndoLog::create(&snapshot_dir, header)?;
+    rustix::fs::fsync(&snapshot_dir)?;
+    Ok(rustix::fs::fsync(meta_dir)?)
+}
+
+/// Returns the header of the snapshot, which may have been abandoned, or `None` if there is none.
+pub fn read_header(meta_dir: impl AsFd) -> io::Result<Option<UndoHeader>> {
+    match open_snapshot_dir(meta_dir)? {
+        Some(snapshot_dir) => log::peek_header(&snapshot_dir),
+        None => Ok(None),
+    }
+}
+
+/// Discards the snapshot. It disappears immediately and durably; [`remove_discarded`] frees its
+/// space.
+pub fn discard(meta_dir: &OwnedFd) -> io::Result<()> {
+    if open_snapshot_dir(meta_dir)?.is_none() {
+        return Ok(());
+    }
+    remove_discarded(meta_dir)?;
+    step("snapshot-discard")?;
+    rustix::fs::renameat(meta_dir, SNAPSHOT_DIR, meta_dir, DISCARDED_DIR)?;
+    step("snapshot-discarded")?;
+    Ok(rustix::fs::fsync(meta_dir)?)
+}
+
+/// Deletes the files of a discarded snapshot.
+pub fn remove_discarded(meta_dir: &OwnedFd) -> Sys<()> {
+    remove_tree(meta_dir, DISCARDED_DIR, &AtomicBool::new(false))
+}
+
+fn entry_key(dir: u64, name: &[u8]) -> u128 {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&dir.to_le_bytes()).update(name);
+    let mut bytes = [0; 16];
+    bytes.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
+    u128::from_le_bytes(bytes)
+}
+
+impl Inner {
+    fn empty(log: UndoLog) -> Inner {
+        Inner {
+            log,
+            names: FxHashSet::default(),
+            objects: IdSet::default(),
+            files: FxHashMap::default(),
+            created: IdSet::default(),
+            external_dirs: FxHashSet::default(),
+            records: 0,
+            used_bytes: 0,
+            last_removed_number: 0,
+            supports_reflink: None,
+            abandoning: None,
+        }
+    }
+}
+
+/// The in-memory state that is rebuilt from an existing undo log.
+#[derive(Default)]
+struct ReplayedState {
+    names: FxHashSet<u128>,
+    objects: IdSet,
+    files: FxHashMap<u64, OriginalFile>,
+    records: usize,
+    used_bytes: u64,
+}
+
+impl ReplayedState {
+    fn replay(&mut self, record: &UndoRecord, payload: u64) {
+        self.records += 1;
+        match record {
+            UndoRecord::Flushed(used_bytes) => self.used_bytes = *used_bytes,
+            UndoRecord::Attributes(attributes) => {
+                self.objects
+                    .insert(crate::id::ObjectId(attributes.object.inode));
+                if Kind::from_mode(attributes.mode) == Kind::File {
+                    self.files.entry(attributes.object.inode).or_default().size = attributes.size;
+                }
+            }
+            UndoRecord::Name { dir, name, .. } => {
+                self.names.insert(entry_key(dir.inode, name));
+            }
+            UndoRecord::Data { inode, offset } => self
+                .files
+                .entry(*inode)
+                .or_default()
+                .saved
+                .add(*offset, offset.saturating_add(payload)),
+            UndoRecord::Hole {
+                inode,
+                offset,
+                length,
+            } => self
+                .files
+                .entry(*inode)
+                .or_default()
+                .saved
+                .add(*offset, offset.saturating_add(*length)),
+            UndoRecord::Clone { inode } => self.files.entry(*inode).or_default().cloned = true,
+        }
+    }
+}
+
+impl PreResyncSnapshot {
+    /// Activates a prepared snapshot, or resumes that of an earlier session. Returns `None` if
+    /// there is no snapshot or it was abandoned.
+    ///
+    /// For a new snapshot, `flush_base` is called to make the data that it starts from durable.
+    /// `boot_id` is the current boot ID.
+    pub fn open(
+        meta_dir: &OwnedFd,
+        boot_id: &str,
+        flush_base: impl FnOnce() -> Sys<()>,
+    ) -> io::Result<Option<Arc<PreResyncSnapshot>>> {
+        let Some(snapshot_dir) = open_snapshot_dir(meta_dir)? else {
+            return Ok(None);
+        };
+        let mut replayed = ReplayedState::default();
+        let Some(mut log) = UndoLog::open(&snapshot_dir, |record, (_, payload)| {
+            replayed.replay(&record, payload)
+        })?
+        else {
+            // The log was removed to abandon the snapshot, but that may not be durable yet.
+            rustix::fs::fsync(&snapshot_dir)?;
+            spawn_cleanup(&snapshot_dir);
+            return Ok(None);
+        };
+        let is_new = match log.header().stage {
+            Stage::Prepared => true,
+            Stage::Recording => false,
+            Stage::Abandoned(_) => {
+                log.shrink()?;
+                spawn_cleanup(&snapshot_dir);
+                return Ok(None);
+            }
+        };
+        if is_new {
+            // A rollback that was interrupted after its flush leaves these behind.
+            replayed = ReplayedState::default();
+            log.shrink()?;
+            for name in [REMOVED_DIR, CLONES_DIR, DISPLACED_DIR] {
+                remove_tree(&snapshot_dir, name, &AtomicBool::new(false))?;
+            }
+        }
+        let (removed_dir, clones_dir) = (
+            create_or_open_dir(&snapshot_dir, REMOVED_DIR)?,
+            create_or_open_dir(&snapshot_dir, CLONES_DIR)?,
+        );
+        if is_new {
+            flush_base()?;
+            step("snapshot-activate")?;
+            log.set_stage_after_flush(Stage::Recording, boot_id)?;
+        }
+        let parse_number = |name: &CString| name.to_str().ok()?.parse::<u64>().ok();
+        let last_removed_number = copy::list_names(removed_dir.as_fd())?
+            .iter()
+            .filter_map(parse_number)
+            .max()
+            .unwrap_or(0);
+        let length = log.length();
+        let mut inner = Inner {
+            names: replayed.names,
+            objects: replayed.objects,
+            files: replayed.files,
+            records: replayed.records,
+            used_bytes: replayed.used_bytes.max(length),
+            last_removed_number,
+            ..Inner::empty(log)
+        };
+        for dir in [&snapshot_dir, &removed_dir, &clones_dir] {
+            inner.external_dirs.insert(rustix::fs::fstat(dir)?.st_ino);
+        }
+        Ok(Some(Arc::new(PreResyncSnapshot {
+            snapshot_dir,
+            removed_dir,
+            clones_dir,
+            inner: Mutex::new(inner),
+            active: AtomicBool::new(true),
+            #[cfg(test)]
+            skip_save: AtomicU64::new(0),
+            saves: AtomicU64::new(0),
+        })))
+    }
+
+    /// Returns true while changes are being saved.
+    pub fn is_active(&self) -> bool {
+        self.active.load(SeqCst)
+    }
+
+    /// Abandons the snapshot: nothing more is saved, and it can no longer be restored.
+    ///
+    /// # Errors
+    /// Fails only if this cannot be recorded durably. The pending change must then not be made.
+    fn abandon(&self, inner: &mut Inner, reason: &str) -> Sys<()> {
+        if !self.is_active() {
+            return Ok(());
+        }
+        inner.abandoning = Some(reason.to_owned());
+        let recorded = step("snapshot-abandon")
+            .map_err(io::Error::from)
+            .and_then(|()| inner.log.set_stage(Stage::Abandoned(reason.to_owned())));
+        if let Err(err) = recorded {
+            tracing::warn!(%err, "failed to mark the pre-resync snapshot as abandoned; removing its log");
+            match rustix::fs::unlinkat(&self.snapshot_dir, c"log", rustix::fs::AtFlags::empty()) {
+                Ok(()) | Err(Errno::NOENT) => rustix::fs::fsync(&self.snapshot_dir)?,
+                Err(err) => return Err(err),
+            }
+        }
+        self.active.store(false, SeqCst);
+        tracing::warn!(
+            reason,
+            used = inner.used_bytes,
+            "abandoned the pre-resync snapshot; the resync continues"
+        );
+        let _ = inner.log.shrink();
+        (inner.names, inner.files) = Default::default();
+        (inner.objects, inner.created) = Default::default();
+        spawn_cleanup(&self.snapshot_dir);
+        Ok(())
+    }
+}
+
+/// Removes the saved objects of an abandoned snapshot in the background.
+fn spawn_cleanup(snapshot_dir: &OwnedFd) {
+    let Ok(snapshot_dir) = rustix::io::dup(snapshot_dir) else {
+        return;
+    };
+    let exists = |name: &CStr| copy::open_directory(snapshot_dir.as_fd(), name).is_ok();
+    if ![REMOVED_DIR, CLONES_DIR].into_iter().any(exists) {
+        return;
+    }
+    let work = move || {
+        for name in [REMOVED_DIR, CLONES_DIR] {
+            if let Err(err) = remove_tree(&snapshot_dir, name, &AtomicBool::new(false)) {
+                tracing::warn!(%err, "failed to delete the files of the abandoned pre-resync snapshot");
+            }
+        }
+    };
+    if let Err(err) = std::thread::Builder::new().name("kept".into()).spawn(work) {
+        tracing::warn!(%err, "failed to start the cleanup thread; the abandoned pre-resync snapshot is deleted when the resync completes");
+    }
+}

@@ -1,0 +1,446 @@
+//! Restores the pre-resync snapshot.
+//!
+//! The log describes the target state, regardless of how the tree reached its current state. A
+//! rollback can therefore be interrupted at any point and restarted.
+//!
+//! 1. Restore names. Conflicting entries are moved aside, directories that must move are detached
+//!    from the tree, and then all objects are linked under their saved names. Objects are found by
+//!    file handle, wherever they are.
+//! 2. Restore content and sizes.
+//! 3. Restore attributes. No later step changes a modification time.
+//! 4. Flush the tree and mark the log as obsolete. Only then are the leftovers removed: records may
+//!    refer to them, so steps 1 to 3 could not be repeated afterwards.
+
+use super::log::{Attributes, ObjectRef, UndoLog, UndoRecord};
+use super::{
+    CLONES_DIR, Consistency, DISPLACED_DIR, REMOVED_DIR, Stage, create_or_open_dir,
+    open_snapshot_dir,
+};
+use crate::apply::{read_xattrs, update_owner_and_mode};
+use crate::faults::step;
+use crate::id::Timestamp;
+use crate::identity::boot_id;
+use crate::objects::flags::retry_unlocked;
+use crate::objects::trees::{list_names, open_file_or_dir, parent_and_name, remove_tree};
+use crate::objects::{Kind, credentials, flags, set_mtime};
+use crate::op::Bytes;
+use crate::resync::target::PARKED;
+use crate::sys::{self, Sys};
+use rustc_hash::{FxHashMap, FxHashSet};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{AtFlags, Mode, OFlags, openat, statat};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::ffi::{CStr, CString};
+use std::io;
+use std::sync::atomic::AtomicBool;
+use uuid::Uuid;
+
+/// The result of a rollback.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RollbackReport {
+    /// The generation of the restored data.
+    pub generation: Uuid,
+    /// The generation of the primary whose resync was interrupted.
+    #[serde(rename = "follows")]
+    pub source_generation: Uuid,
+    /// The number of directory entries that were reverted.
+    pub names: u64,
+    /// The number of objects whose attributes were checked against the saved ones.
+    pub objects: u64,
+    /// Bytes of content that were written back, excluding reflinks.
+    pub bytes: u64,
+    /// The restored data is only guaranteed to hold flushed writes.
+    #[serde(default)]
+    pub crash_consistent: bool,
+}
+
+/// The saved state of one directory entry.
+struct SavedEntry {
+    dir: ObjectRef,
+    name: CString,
+    was: Option<(ObjectRef, bool)>,
+}
+
+#[derive(Default)]
+struct SavedState {
+    names: Vec<SavedEntry>,
+    attributes: Vec<Attributes>,
+    /// The saved content by inode number, in log order.
+    content: FxHashMap<u64, Vec<SavedChunk>>,
+}
+
+enum SavedChunk {
+    Data { offset: u64, at: u64, length: u64 },
+    Hole { offset: u64, length: u64 },
+    Clone,
+}
+
+impl SavedState {
+    fn add_record(&mut self, record: UndoRecord, (at, length): (u64, u64)) {
+        let mut chunk = |inode, chunk| self.content.entry(inode).or_default().push(chunk);
+        match record {
+            UndoRecord::Flushed(_) => {}
+            UndoRecord::Attributes(attributes) => self.attributes.push(attributes),
+            UndoRecord::Name { dir, name, was } => {
+                if let Ok(name) = CString::new(name.into_vec()) {
+                    self.names.push(SavedEntry { dir, name, was });
+                }
+            }
+            UndoRecord::Data { inode, offset } => {
+                chunk(inode, SavedChunk::Data { offset, at, length })
+            }
+            UndoRecord::Hole {
+                inode,
+                offset,
+                length,
+            } => chunk(inode, SavedChunk::Hole { offset, length }),
+            UndoRecord::Clone { inode } => chunk(inode, SavedChunk::Clone),
+        }
+    }
+
+    /// Keeps only the first saved entry of each directory, which is its original location.
+    ///
+    /// A later session may have saved another entry for it, in a parent that was created after the
+    /// snapshot without that session knowing.
+    fn deduplicate_directories(&mut self) {
+        let mut placed = FxHashSet::default();
+        self.names.retain(|entry| match &entry.was {
+            Some((object, true)) => placed.insert(object.inode),
+            _ => true,
+        });
+    }
+}
+
+/// Restores the tree at `root` to the pre-resync snapshot. The caller must prevent concurrent
+/// changes.
+///
+/// The log remains until [`super::discard`], so that the caller can first record the new data
+/// state.
+pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<RollbackReport> {
+    credentials::as_root();
+    let missing = || io::Error::new(io::ErrorKind::NotFound, "no pre-resync snapshot exists");
+    let home = open_snapshot_dir(meta_dir)?.ok_or_else(missing)?;
+    let mut saved = SavedState::default();
+    let mut log = UndoLog::open(&home, |record, payload| saved.add_record(record, payload))?
+        .ok_or_else(missing)?;
+    match &log.header().stage {
+        Stage::Recording => log.verify()?,
+        Stage::Prepared => saved = SavedState::default(),
+        Stage::Abandoned(reason) => {
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("the pre-resync snapshot was abandoned: {reason}"),
+            ));
+        }
+    }
+    saved.deduplicate_directories();
+    let aside = create_or_open_dir(&home, DISPLACED_DIR)?;
+    let number = list_names(&aside)?
+        .iter()
+        .filter_map(|name| name.to_str().ok()?.strip_prefix('x')?.parse().ok())
+        .max()
+        .unwrap_or(0);
+    let mut rollback = Rollback {
+        root,
+        snapshot_dir: &home,
+        aside,
+        number,
+        done: RollbackReport::default(),
+    };
+    (rollback.done.generation, rollback.done.source_generation) =
+        (log.header().generation, log.header().source_generation);
+    rollback.clear_locking_flags(&saved.attributes)?;
+    rollback.restore_names(&saved.names)?;
+    rollback.restore_content(&saved, &log)?;
+    rollback.restore_attributes(&saved.attributes)?;
+    step("rollback-flush")?;
+    sys::syncfs(root)?;
+    log.set_stage_after_flush(Stage::Prepared, &boot_id().unwrap_or_default())?;
+    rollback.done.crash_consistent = log.header().consistency == Consistency::Crash;
+    rollback.remove_leftovers(meta_dir)?;
+    sys::syncfs(root)?;
+    Ok(rollback.done)
+}
+
+struct Rollback<'a> {
+    root: BorrowedFd<'a>,
+    snapshot_dir: &'a OwnedFd,
+    aside: OwnedFd,
+    number: u64,
+    done: RollbackReport,
+}
+
+impl Rollback<'_> {
+    /// Opens an object by handle. Returns `None` if it no longer exists, which means that it was
+    /// created after the snapshot.
+    fn open(&self, object: &ObjectRef, flags: libc::c_int) -> Sys<Option<OwnedFd>> {
+        let handle = object.handle().ok_or(Errno::INVAL)?;
+        match sys::open_by_handle(self.root, &handle, flags | libc::O_NOFOLLOW) {
+            // A removed object can still be opened while a process holds it open.
+            Ok(fd) => Ok((statat(&fd, c"", AtFlags::EMPTY_PATH)?.st_nlink > 0).then_some(fd)),
+            Err(Errno::STALE | Errno::NOENT) => Ok(None),
+            Err(err) => Err(err),
+        }
+    }
+
+    fn open_saved(&self, attributes: &Attributes) -> Sys<Option<OwnedFd>> {
+        let flags = match Kind::from_mode(attributes.mode) {
+            Kind::File => libc::O_RDONLY | libc::O_NONBLOCK,
+            Kind::Directory => libc::O_RDONLY | libc::O_DIRECTORY,
+            Kind::Symlink | Kind::Special => libc::O_PATH,
+        };
+        self.open(&attributes.object, flags)
+    }
+
+    /// Clears the immutable and append-only flags, which would prevent the rollback. Flags are
+    /// restored last.
+    fn clear_locking_flags(&self, all: &[Attributes]) -> Sys<()> {
+        for attributes in all.iter().filter(|attributes| {
+            matches!(
+                Kind::from_mode(attributes.mode),
+                Kind::File | Kind::Directory
+            )
+        }) {
+            if let Some(fd) = self.open_saved(attributes)?
+                && let Some(actual) = flags::get_fd(fd.as_fd())
+                && actual & flags::LOCKING != 0
+            {
+                flags::set_fd(fd.as_fd(), actual & !flags::LOCKING);
+            }
+        }
+        Ok(())
+    }
+
+    fn restore_names(&mut self, names: &[SavedEntry]) -> io::Result<()> {
+        let mut missing = Vec::new();
+        for entry in names {
+            let Some(dir) = self.open(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)? else {
+                continue;
+            };
+            match statat(&dir, &*entry.name, AtFlags::SYMLINK_NOFOLLOW) {
+                Err(Errno::NOENT) => {}
+                Err(err) => return Err(err.into()),
+                Ok(stat) => {
+                    let current = ObjectRef::new(
+                        stat.st_ino,
+                        &sys::name_to_handle(dir.as_fd(), &entry.name)?,
+                    );
+                    if entry.was.as_ref().is_some_and(|(was, _)| *was == current) {
+                        continue;
+                    }
+                    step("rollback-unlink")?;
+                    self.move_aside(&dir, &entry.name)?;
+                    self.done.names += 1;
+                }
+            }
+            if let Some((was, directory)) = &entry.was {
+                missing.push((entry, was, *directory));
+            }
+        }
+        // Detach directories first, because one may be nested inside another's target.
+        for (_, was, _) in missing.iter().filter(|(_, _, directory)| *directory) {
+            let object_fd = self.open_required(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
+            let temp_name = temporary_name(was);
+            if statat(&self.aside, &*temp_name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+                continue;
+            }
+            let (parent, name) = parent_and_name(&object_fd)?;
+            retry_unlocked(&[object_fd.as_fd(), parent.as_fd()], || {
+                rustix::fs::renameat(&parent, &*name, &self.aside, &*temp_name)
+            })?;
+        }
+        for (entry, was, directory) in missing {
+            step("rollback-link")?;
+            let dir = self.open_required(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
+            if directory {
+                let object_fd = self.open_required(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
+                retry_unlocked(&[object_fd.as_fd(), dir.as_fd()], || {
+                    rustix::fs::renameat(&self.aside, &*temporary_name(was), &dir, &*entry.name)
+                })?;
+            } else {
+                let object_fd = self.open_required(was, libc::O_PATH)?;
+                let plain = sys::reopen(object_fd.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).ok();
+                let fds: Vec<_> = plain.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
+                retry_unlocked(&fds, || {
+                    rustix::fs::linkat(&object_fd, c"", &dir, &*entry.name, AtFlags::EMPTY_PATH)
+                })?;
+            }
+            self.done.names += 1;
+        }
+        Ok(())
+    }
+
+    fn open_required(&self, object: &ObjectRef, flags: libc::c_int) -> io::Result<OwnedFd> {
+        let gone = || {
+            io::Error::other(format!(
+                "an object of the pre-resync snapshot no longer exists (inode {})",
+                object.inode
+            ))
+        };
+        self.open(object, flags)?.ok_or_else(gone)
+    }
+
+    fn move_aside(&mut self, dir: &OwnedFd, name: &CStr) -> Sys<()> {
+        self.number += 1;
+        let temp_name =
+            CString::new(format!("x{}", self.number)).expect("the name contains no NUL");
+        let object_fd = open_file_or_dir(dir.as_fd(), name)?;
+        let fds: Vec<_> = object_fd
+            .iter()
+            .map(AsFd::as_fd)
+            .chain([dir.as_fd()])
+            .collect();
+        retry_unlocked(&fds, || {
+            rustix::fs::renameat(dir, name, &self.aside, &*temp_name)
+        })?;
+        // If both names are hard links to the same inode, the rename does nothing.
+        match retry_unlocked(&fds, || rustix::fs::unlinkat(dir, name, AtFlags::empty())) {
+            Err(Errno::NOENT) => Ok(()),
+            other => other,
+        }
+    }
+
+    fn restore_content(&mut self, saved: &SavedState, log: &UndoLog) -> io::Result<()> {
+        let clones = create_or_open_dir(self.snapshot_dir, CLONES_DIR)?;
+        for attributes in saved
+            .attributes
+            .iter()
+            .filter(|attributes| Kind::from_mode(attributes.mode) == Kind::File)
+        {
+            let chunks = saved
+                .content
+                .get(&attributes.object.inode)
+                .map_or(&[][..], Vec::as_slice);
+            let actual = self
+                .open_saved(attributes)?
+                .map(|fd| rustix::fs::fstat(&fd))
+                .transpose()?;
+            let Some(actual) = actual else { continue };
+            if chunks.is_empty() && actual.st_size as u64 == attributes.size {
+                continue;
+            }
+            let Some(file) = self.open(&attributes.object, libc::O_RDWR | libc::O_NONBLOCK)? else {
+                continue;
+            };
+            if chunks
+                .iter()
+                .any(|chunk| matches!(chunk, SavedChunk::Clone))
+            {
+                let name = CString::new(attributes.object.inode.to_string()).expect("digits");
+                let clone = openat(
+                    &clones,
+                    &*name,
+                    OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+                    Mode::empty(),
+                )?;
+                rustix::fs::ftruncate(&file, attributes.size)?;
+                rustix::fs::ioctl_ficlone(&file, &clone)?;
+            }
+            rustix::fs::ftruncate(&file, attributes.size)?;
+            for chunk in chunks {
+                step("rollback-content")?;
+                self.restore_chunk(&file, chunk, log)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn restore_chunk(
+        &mut self,
+        file: &OwnedFd,
+        chunk: &SavedChunk,
+        log: &UndoLog,
+    ) -> io::Result<()> {
+        match chunk {
+            SavedChunk::Clone => {}
+            SavedChunk::Hole { offset, length } => {
+                sys::fallocate(
+                    file.as_fd(),
+                    libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+                    *offset,
+                    *length,
+                )?;
+            }
+            SavedChunk::Data { offset, at, length } => {
+                let mut data = vec![0; *length as usize];
+                log.read_payload(*at, &mut data)?;
+                let mut done = 0;
+                while done < data.len() {
+                    match rustix::io::pwrite(file, &data[done..], offset + done as u64) {
+                        Ok(0) => return Err(Errno::IO.into()),
+                        Ok(written) => done += written,
+                        Err(Errno::INTR) => {}
+                        Err(err) => return Err(err.into()),
+                    }
+                }
+                self.done.bytes += length;
+            }
+        }
+        Ok(())
+    }
+
+    fn restore_attributes(&mut self, all: &[Attributes]) -> io::Result<()> {
+        for attributes in all {
+            let Some(fd) = self.open_saved(attributes)? else {
+                continue;
+            };
+            step("rollback-attributes")?;
+            apply_attributes(fd.as_fd(), attributes)?;
+            self.done.objects += 1;
+        }
+        Ok(())
+    }
+
+    /// Removes the leftovers once all objects of the snapshot have their names. Reflinked copies
+    /// are removed later.
+    fn remove_leftovers(&self, meta_dir: &OwnedFd) -> Sys<()> {
+        let never_stop = AtomicBool::new(false);
+        for (parent, name) in [
+            (self.snapshot_dir, REMOVED_DIR),
+            (self.snapshot_dir, DISPLACED_DIR),
+            (meta_dir, PARKED),
+        ] {
+            step("rollback-clear")?;
+            remove_tree(parent, name, &never_stop)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the temporary name of a directory that is being moved.
+fn temporary_name(object: &ObjectRef) -> CString {
+    CString::new(format!("d{}", object.inode)).expect("the name contains no NUL")
+}
+
+fn apply_attributes(fd: BorrowedFd<'_>, saved: &Attributes) -> Sys<()> {
+    let stat = || statat(fd, c"", AtFlags::EMPTY_PATH);
+    update_owner_and_mode(fd, &stat()?, saved.uid, saved.gid, saved.mode)?;
+    let actual = read_xattrs(fd)?;
+    for (name, _) in actual
+        .iter()
+        .filter(|(name, _)| !saved.xattrs.iter().any(|(saved, _)| saved == name))
+    {
+        sys::remove_xattr(fd, &to_c_string(name)?)?;
+    }
+    for xattr in saved.xattrs.iter().filter(|xattr| !actual.contains(xattr)) {
+        sys::set_xattr(fd, &to_c_string(&xattr.0)?, &xattr.1, 0)?;
+    }
+    // Setting an ACL changes the mode, and changing the owner may have cleared a set-ID bit.
+    update_owner_and_mode(fd, &stat()?, saved.uid, saved.gid, saved.mode)?;
+    set_mtime(
+        fd,
+        Timestamp {
+            sec: saved.mtime.0,
+            nsec: saved.mtime.1,
+        },
+    )?;
+    if let Some(saved) = saved.flags {
+        flags::set_fd(fd, saved);
+    }
+    Ok(())
+}
+
+fn to_c_string(name: &Bytes) -> Sys<CString> {
+    CString::new(name.to_vec()).map_err(|_| Errno::INVAL)
+}

@@ -1,0 +1,564 @@
+//! The copy-before-write hooks of the pre-resync snapshot.
+//!
+//! When a hook returns, either the previous state is durable or the snapshot has been abandoned.
+//! The hooks rarely fail: if something cannot be saved, the snapshot is abandoned and the change
+//! proceeds.
+
+use super::log::{Attributes, ObjectRef, UndoRecord};
+use super::{Inner, PreResyncSnapshot, entry_key};
+use crate::apply::read_xattrs;
+use crate::faults::step;
+use crate::id::ObjectId;
+use crate::limits::{SNAPSHOT_BATCH_BYTES, SNAPSHOT_BLOCK, SNAPSHOT_MAX_RECORDS};
+use crate::objects::flags::retry_unlocked;
+use crate::objects::trees::{list_names, open_file_or_dir};
+use crate::objects::{Kind, SnapshotWriter, flags};
+use crate::op::Bytes;
+use crate::sys::{self, Sys};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{AtFlags, Mode, OFlags, Stat, openat, statat};
+use rustix::io::Errno;
+use std::collections::BTreeMap;
+use std::ffi::{CStr, CString};
+use std::io;
+use std::rc::Rc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// The reason why the previous state could not be saved.
+#[derive(Debug, thiserror::Error)]
+enum SaveError {
+    #[error("it would need more than {0} bytes")]
+    Budget(u64),
+    #[error("it would need more than {SNAPSHOT_MAX_RECORDS} records")]
+    Records,
+    #[error("failed to save the previous state: {0}")]
+    Io(#[from] io::Error),
+}
+
+impl From<Errno> for SaveError {
+    fn from(err: Errno) -> SaveError {
+        SaveError::Io(err.into())
+    }
+}
+
+type SaveResult<T = ()> = Result<T, SaveError>;
+
+impl Inner {
+    fn charge(&mut self, bytes: u64) -> SaveResult {
+        self.used_bytes = self.used_bytes.saturating_add(bytes);
+        let budget = self.log.header().budget;
+        if self.used_bytes > budget {
+            Err(SaveError::Budget(budget))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn add(&mut self, record: &UndoRecord, payload: &[u8]) -> SaveResult {
+        self.records += 1;
+        if self.records > SNAPSHOT_MAX_RECORDS {
+            return Err(SaveError::Records);
+        }
+        // Check the budget before writing, so that an oversized record does not use up space that
+        // the resync needs.
+        self.charge(payload.len() as u64)?;
+        let bytes = self.log.add(record, payload, self.used_bytes)?;
+        self.charge(bytes - payload.len() as u64)
+    }
+
+    fn is_newly_created(&self, inode: u64) -> bool {
+        self.created.contains(ObjectId(inode))
+    }
+}
+
+impl PreResyncSnapshot {
+    /// Runs `save` and flushes the log. Abandons the snapshot if either fails.
+    fn save_or_abandon(&self, save: impl FnOnce(&mut Inner) -> SaveResult) -> Sys<()> {
+        if !self.is_active() {
+            return Ok(());
+        }
+        let mut inner = self.inner.lock();
+        if !self.is_active() {
+            return Ok(());
+        }
+        if let Some(reason) = inner.abandoning.clone() {
+            return self.abandon(&mut inner, &reason);
+        }
+        match save(&mut inner).and_then(|()| Ok(inner.log.flush()?)) {
+            Ok(()) => Ok(()),
+            Err(err) => self.abandon(&mut inner, &err.to_string()),
+        }
+    }
+
+    /// Returns true if a test has asked to skip this save, as a negative control.
+    fn should_skip_save(&self) -> bool {
+        let number = self.saves.fetch_add(1, SeqCst) + 1;
+        #[cfg(test)]
+        return number == self.skip_save.load(SeqCst);
+        #[cfg(not(test))]
+        {
+            let _ = number;
+            false
+        }
+    }
+
+    /// Saves the attributes of `object` once and returns its inode number. Returns `None` if the
+    /// object is not part of the snapshot.
+    fn save_attributes(
+        &self,
+        inner: &mut Inner,
+        object: BorrowedFd<'_>,
+    ) -> SaveResult<Option<u64>> {
+        let stat = statat(object, c"", AtFlags::EMPTY_PATH)?;
+        if inner.is_newly_created(stat.st_ino) || inner.external_dirs.contains(&stat.st_ino) {
+            return Ok(None);
+        }
+        if !inner.objects.insert(ObjectId(stat.st_ino)) {
+            return Ok(Some(stat.st_ino));
+        }
+        let mut size = 0;
+        if Kind::from_mode(stat.st_mode) == Kind::File {
+            size = stat.st_size as u64;
+            inner.files.entry(stat.st_ino).or_default().size = size;
+        }
+        if self.should_skip_save() {
+            return Ok(Some(stat.st_ino));
+        }
+        let handle = sys::name_to_handle(object, c"")?;
+        let attributes = Attributes {
+            object: ObjectRef::new(stat.st_ino, &handle),
+            mode: stat.st_mode,
+            uid: stat.st_uid,
+            gid: stat.st_gid,
+            size,
+            mtime: (stat.st_mtime, stat.st_mtime_nsec as u32),
+            xattrs: read_xattrs(object)?,
+            flags: read_inode_flags(object, &stat),
+        };
+        inner.add(&UndoRecord::Attributes(attributes), &[])?;
+        Ok(Some(stat.st_ino))
+    }
+
+    fn save_name(&self, inner: &mut Inner, dir: BorrowedFd<'_>, name: &CStr) -> SaveResult {
+        // Changing an entry also changes the directory's modification time.
+        let Some(inode) = self.save_attributes(inner, dir)? else {
+            return Ok(());
+        };
+        let key = entry_key(inode, name.to_bytes());
+        if inner.names.contains(&key) {
+            return Ok(());
+        }
+        let was = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => None,
+            // The name is invalid, so the change will fail anyway.
+            Err(Errno::NOTDIR | Errno::NAMETOOLONG | Errno::INVAL) => return Ok(()),
+            other => {
+                let stat = other?;
+                let handle = sys::name_to_handle(dir, name)?;
+                Some((
+                    ObjectRef::new(stat.st_ino, &handle),
+                    Kind::from_mode(stat.st_mode) == Kind::Directory,
+                ))
+            }
+        };
+        inner.names.insert(key);
+        if self.should_skip_save() {
+            return Ok(());
+        }
+        let dir = ObjectRef::new(inode, &sys::name_to_handle(dir, c"")?);
+        inner.add(
+            &UndoRecord::Name {
+                dir,
+                name: Bytes::from(name.to_bytes().to_vec()),
+                was,
+            },
+            &[],
+        )
+    }
+
+    fn save_content(
+        &self,
+        inner: &mut Inner,
+        file: BorrowedFd<'_>,
+        inode: u64,
+        (from, to): (u64, u64),
+    ) -> SaveResult {
+        let original = inner.files.entry(inode).or_default();
+        let block = SNAPSHOT_BLOCK;
+        let (from, to) = (
+            from - from % block,
+            to.checked_next_multiple_of(block)
+                .unwrap_or(u64::MAX)
+                .min(original.size),
+        );
+        if from >= to {
+            return Ok(());
+        }
+        let ahead = original.extend_save_range(from, to);
+        if original.saved.missing(from, to).is_empty() {
+            return Ok(());
+        }
+        let cloned = original.cloned;
+        let to = if cloned { to } else { ahead };
+        let missing = original.saved.missing(from, to);
+        original.saved.add(from, to);
+        if self.should_skip_save() {
+            return Ok(());
+        }
+        if cloned || inner.supports_reflink != Some(false) && self.clone_file(inner, file, inode)? {
+            // With a reflink, the snapshot costs only the blocks that the change has to allocate.
+            return inner.charge(missing.iter().map(|(from, to)| to - from).sum());
+        }
+        let mut unflushed = 0;
+        for (from, to) in missing {
+            save_range(inner, file, inode, (from, to), &mut unflushed)?;
+        }
+        Ok(())
+    }
+
+    /// Saves `file` as a reflink. Returns false if the file system does not support reflinks.
+    fn clone_file(&self, inner: &mut Inner, file: BorrowedFd<'_>, inode: u64) -> SaveResult<bool> {
+        let name = CString::new(inode.to_string()).map_err(|_| Errno::INVAL)?;
+        let flags =
+            OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        step("snapshot-clone")?;
+        let clone = openat(&self.clones_dir, &*name, flags, Mode::RUSR | Mode::WUSR)?;
+        match rustix::fs::ioctl_ficlone(&clone, file) {
+            Ok(()) => {}
+            Err(Errno::OPNOTSUPP | Errno::INVAL | Errno::XDEV | Errno::NOTTY | Errno::NOSYS) => {
+                rustix::fs::unlinkat(&self.clones_dir, &*name, AtFlags::empty())?;
+                inner.supports_reflink = Some(false);
+                return Ok(false);
+            }
+            Err(err) => return Err(err.into()),
+        }
+        inner.supports_reflink = Some(true);
+        rustix::fs::fsync(&clone)?;
+        rustix::fs::fsync(&self.clones_dir)?;
+        inner.files.entry(inode).or_default().cloned = true;
+        inner.add(&UndoRecord::Clone { inode }, &[])?;
+        Ok(true)
+    }
+}
+
+impl SnapshotWriter for PreResyncSnapshot {
+    fn record_created(&self, inode: u64) {
+        if self.is_active() {
+            self.inner.lock().created.insert(ObjectId(inode));
+        }
+    }
+
+    fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()> {
+        self.save_or_abandon(|inner| self.save_attributes(inner, object).map(drop))
+    }
+
+    fn save_last_link(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()> {
+        self.save_or_abandon(|inner| {
+            self.save_name(inner, dir, name)?;
+            if stat.st_nlink > 1
+                || Kind::from_mode(stat.st_mode) == Kind::Directory
+                || inner.is_newly_created(stat.st_ino)
+                || self.should_skip_save()
+            {
+                return Ok(());
+            }
+            inner.charge(stat.st_blocks as u64 * 512)?;
+            let trash_name = next_trash_name(inner);
+            step("snapshot-move")?;
+            match rustix::fs::linkat(dir, name, &self.removed_dir, &*trash_name, AtFlags::empty()) {
+                // The file is immutable, so the unlink fails too. The caller then clears the flag
+                // and calls this hook again.
+                Err(Errno::PERM) => Ok(()),
+                other => Ok(other?),
+            }
+        })
+    }
+
+    fn save_directory(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool> {
+        let mut moved = Ok(false);
+        self.save_or_abandon(|inner| {
+            self.save_name(inner, dir, name)?;
+            // If the entry is missing or not a directory, the caller's own operation reports that.
+            let Ok(stat) = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) else {
+                return Ok(());
+            };
+            if Kind::from_mode(stat.st_mode) != Kind::Directory
+                || inner.is_newly_created(stat.st_ino)
+            {
+                return Ok(());
+            }
+            let inside = super::copy::open_directory(dir, name)?;
+            if !list_names(&inside)?.is_empty() {
+                moved = Err(Errno::NOTEMPTY);
+                return Ok(());
+            }
+            if self.should_skip_save() {
+                return Ok(());
+            }
+            // This rename is the change itself, so its record must be durable first.
+            inner.log.flush()?;
+            let trash_name = next_trash_name(inner);
+            step("snapshot-move")?;
+            match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
+                Err(err @ (Errno::PERM | Errno::BUSY)) => moved = Err(err),
+                other => {
+                    other?;
+                    moved = Ok(true);
+                }
+            }
+            Ok(())
+        })?;
+        moved
+    }
+
+    fn save_names(&self, dir: BorrowedFd<'_>, names: &mut dyn Iterator<Item = &CStr>) -> Sys<()> {
+        self.save_or_abandon(|inner| {
+            for name in names {
+                self.save_name(inner, dir, name)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn save_tree(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>> {
+        let mut taken = None;
+        self.save_or_abandon(|inner| {
+            if self.should_skip_save() {
+                return Ok(());
+            }
+            let object = open_file_or_dir(dir, name)?;
+            let trash_name = next_trash_name(inner);
+            let fds: Vec<_> = object.iter().map(AsFd::as_fd).collect();
+            step("snapshot-move")?;
+            match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
+                Err(Errno::PERM) => {
+                    fds.iter()
+                        .try_for_each(|fd| self.save_attributes(inner, *fd).map(drop))?;
+                    inner.log.flush()?;
+                    retry_unlocked(&fds, || {
+                        rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name)
+                    })?;
+                }
+                other => other?,
+            }
+            taken = Some(trash_name);
+            Ok(())
+        })?;
+        Ok(taken)
+    }
+
+    fn account_trees(&self, taken: &[CString], stop: &AtomicBool) -> Sys<()> {
+        for name in taken
+            .iter()
+            .take_while(|_| self.is_active() && !stop.load(SeqCst))
+        {
+            match reclaimable_bytes(&self.removed_dir, name) {
+                // The snapshot was abandoned in the meantime.
+                Err(Errno::NOENT) => {}
+                other => {
+                    let bytes = other?;
+                    self.save_or_abandon(|inner| inner.charge(bytes))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn save_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()> {
+        self.save_or_abandon(|inner| {
+            let Some(inode) = self.save_attributes(inner, file)? else {
+                return Ok(());
+            };
+            self.save_content(inner, file, inode, (from, to))
+        })
+    }
+
+    fn exclude_from_snapshot(&self, dir: BorrowedFd<'_>) -> Sys<()> {
+        let inode = rustix::fs::fstat(dir)?.st_ino;
+        self.inner.lock().external_dirs.insert(inode);
+        Ok(())
+    }
+
+    fn abandon_to_free_space(&self) -> Sys<()> {
+        self.abandon(&mut self.inner.lock(), "the file system is full")
+    }
+
+    fn used_bytes(&self) -> u64 {
+        self.inner.lock().used_bytes
+    }
+}
+
+fn next_trash_name(inner: &mut Inner) -> CString {
+    inner.last_removed_number += 1;
+    CString::new(inner.last_removed_number.to_string()).expect("digits")
+}
+
+/// Returns the inode flags, reopening `object` if it is an `O_PATH` descriptor.
+fn read_inode_flags(object: BorrowedFd<'_>, stat: &Stat) -> Option<u32> {
+    let open = match Kind::from_mode(stat.st_mode) {
+        Kind::File => libc::O_RDONLY | libc::O_NONBLOCK,
+        Kind::Directory => libc::O_RDONLY | libc::O_DIRECTORY,
+        _ => return None,
+    };
+    flags::get_fd(object).or_else(|| flags::get_fd(sys::reopen(object, open).ok()?.as_fd()))
+}
+
+fn save_range(
+    inner: &mut Inner,
+    file: BorrowedFd<'_>,
+    inode: u64,
+    (from, to): (u64, u64),
+    unflushed: &mut u64,
+) -> SaveResult {
+    let mut buffer = vec![0; COPY_CHUNK_BYTES];
+    let mut at = from;
+    while at < to {
+        let data = match sys::seek(file, at as i64, libc::SEEK_DATA) {
+            Ok(data) => (data as u64).min(to),
+            Err(Errno::NXIO) => to,
+            Err(Errno::INVAL) => at,
+            Err(err) => return Err(err.into()),
+        };
+        if data > at {
+            inner.add(
+                &UndoRecord::Hole {
+                    inode,
+                    offset: at,
+                    length: data - at,
+                },
+                &[],
+            )?;
+            at = data;
+            continue;
+        }
+        let end = sys::seek(file, at as i64, libc::SEEK_HOLE)
+            .map_or(to, |hole| hole as u64)
+            .min(to)
+            .min(at + buffer.len() as u64);
+        let chunk = &mut buffer[..(end - at) as usize];
+        let mut done = 0;
+        while done < chunk.len() {
+            match rustix::io::pread(file, &mut chunk[done..], at + done as u64) {
+                Ok(0) => return Err(Errno::IO.into()),
+                Ok(read) => done += read,
+                Err(Errno::INTR) => {}
+                Err(err) => return Err(err.into()),
+            }
+        }
+        inner.add(&UndoRecord::Data { inode, offset: at }, chunk)?;
+        *unflushed += chunk.len() as u64;
+        if *unflushed >= SNAPSHOT_BATCH_BYTES {
+            inner.log.flush()?;
+            *unflushed = 0;
+        }
+        at = end;
+    }
+    Ok(())
+}
+
+/// Bytes read and saved at a time.
+const COPY_CHUNK_BYTES: usize = 1 << 20;
+
+/// Returns the number of bytes that removing `name` recursively would free.
+fn reclaimable_bytes(dir: &OwnedFd, name: &CStr) -> Sys<u64> {
+    let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    if Kind::from_mode(stat.st_mode) != Kind::Directory {
+        return Ok(if stat.st_nlink <= 1 {
+            stat.st_blocks as u64 * 512
+        } else {
+            0
+        });
+    }
+    let mut bytes = stat.st_blocks as u64 * 512;
+    let mut pending = vec![(Rc::new(rustix::io::dup(dir)?), name.to_owned())];
+    while let Some((parent, name)) = pending.pop() {
+        let dir = Rc::new(super::copy::open_directory((*parent).as_fd(), &name)?);
+        for name in list_names(&dir)? {
+            let stat = match statat(&*dir, &*name, AtFlags::SYMLINK_NOFOLLOW) {
+                Err(Errno::NOENT) => continue,
+                other => other?,
+            };
+            bytes += stat.st_blocks as u64 * 512;
+            if Kind::from_mode(stat.st_mode) == Kind::Directory {
+                pending.push((dir.clone(), name));
+            }
+        }
+    }
+    Ok(bytes)
+}
+
+// Tracking of the file ranges that are already saved.
+
+/// A set of disjoint, non-adjacent ranges, as a map from start to exclusive end.
+#[derive(Debug, Default)]
+pub struct RangeSet(BTreeMap<u64, u64>);
+
+impl RangeSet {
+    /// Returns the parts of `from..to` that are not in the set.
+    pub fn missing(&self, from: u64, to: u64) -> Vec<(u64, u64)> {
+        let mut missing = Vec::new();
+        let mut at = from;
+        let before = self.0.range(..=from).next_back();
+        for (&begin, &end) in before
+            .into_iter()
+            .chain(self.0.range(from + 1..to.max(from + 1)))
+        {
+            if begin > at {
+                missing.push((at, begin.min(to)));
+            }
+            at = at.max(end);
+        }
+        if at < to {
+            missing.push((at, to));
+        }
+        missing
+    }
+
+    /// Adds `from..to`, merging it with overlapping and adjacent ranges.
+    pub fn add(&mut self, from: u64, to: u64) {
+        let (mut from, mut to) = (from, to);
+        while let Some((&begin, &end)) = self
+            .0
+            .range(..=to)
+            .next_back()
+            .filter(|(_, end)| **end >= from)
+        {
+            self.0.remove(&begin);
+            (from, to) = (from.min(begin), to.max(end));
+        }
+        if from < to {
+            self.0.insert(from, to);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resync::tests::workload::Rng;
+
+    #[test]
+    fn range_set_matches_bitmap_model() {
+        let mut rng = Rng(7);
+        for _ in 0..200 {
+            let (mut ranges, mut bytes) = (RangeSet::default(), [false; 64]);
+            for _ in 0..20 {
+                let from = rng.below(60);
+                let to = from + rng.below(64 - from) + 1;
+                let missing = ranges.missing(from, to);
+                let listed: Vec<u64> = missing.iter().flat_map(|(from, to)| *from..*to).collect();
+                let expected: Vec<u64> = (from..to).filter(|at| !bytes[*at as usize]).collect();
+                assert_eq!(listed, expected, "{ranges:?} {from} {to}");
+                if rng.one_in(2) {
+                    ranges.add(from, to);
+                    bytes[from as usize..to as usize].fill(true);
+                }
+                let runs = (0..64)
+                    .filter(|at| bytes[*at] && (*at == 0 || !bytes[at - 1]))
+                    .count();
+                assert_eq!(ranges.0.len(), runs);
+            }
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! Checks that a rollback restores the tree after a resync that was interrupted at any point. The
+//! comparison shares no code with the rollback.
+
+use super::{
+    Consistency, PreResyncSnapshot, Stage, UndoHeader, discard, prepare, read_header,
+    remove_discarded, roll_back,
+};
+use crate::apply::META_DIR;
+use crate::resync::Plan;
+use crate::resync::tests::compare::{clear_flags, copy_flags, differences};
+use crate::resync::tests::pair::Pair;
+use crate::resync::tests::workload::{Rng, Workload};
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{Mode, OFlags};
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use uuid::Uuid;
+
+const BOOT: &str = "this boot";
+
+pub fn open(path: &Path) -> OwnedFd {
+    rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
+}
+
+fn header(budget: u64) -> UndoHeader {
+    UndoHeader {
+        id: Uuid::new_v4(),
+        stage: Stage::Prepared,
+        generation: Uuid::new_v4(),
+        source_generation: Uuid::new_v4(),
+        since: "2026-11-27T00:00:00Z".into(),
+        boot: BOOT.into(),
+        budget,
+        consistency: Consistency::Full,
+    }
+}
+
+/// Takes a pre-resync snapshot on the secondary.
+fn take_snapshot(pair: &Pair, budget: u64) -> Arc<PreResyncSnapshot> {
+    let meta_dir = open(&pair.secondary_root.join(META_DIR));
+    pair.secondary.objects.write_pending_mtimes(0);
+    prepare(&meta_dir, header(budget)).unwrap();
+    let snapshot = PreResyncSnapshot::open(&meta_dir, BOOT, || Ok(()))
+        .unwrap()
+        .expect("the snapshot was just prepared");
+    pair.secondary
+        .objects
+        .set_snapshot_writer(Some(snapshot.clone()));
+    snapshot
+}
+
+/// Copies the tree with `cp`, independently of the engine.
+fn copy_of(root: &Path) -> tempfile::TempDir {
+    let temp = tempfile::tempdir().unwrap();
+    let copied = Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .arg(root.join("."))
+        .arg(temp.path())
+        .status()
+        .unwrap();
+    assert!(copied.success());
+    // `cp` does not copy inode flags.
+    copy_flags(root, temp.path());
+    temp
+}
+
+fn seeds(default_count: u64) -> Vec<u64> {
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().expect("a number"))
+    };
+    match number("UNDERSTUDY_SEED") {
+        Some(seed) => vec![seed],
+        None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(testbed::cases_for_tier(default_count)))
+            .collect(),
+    }
+}
+
+/// The result of one random history.
+struct Outcome {
+    differences: Vec<String>,
+    /// The number of save attempts.
+    saves: u64,
+}
+
+/// Runs one random history and rolls it back.
+///
+/// The replicas disconnect and one or both change. The resync is then interrupted one or more
+/// times, with optional restarts of the secondary. Save number `skipped_save` is omitted, unless it
+/// is 0.
+fn run_history(seed: u64, skipped_save: u64) -> Outcome {
+    let mut rng = Rng(seed);
+    let mut pair = Pair::new(1024);
+    let primary = Workload::new(&pair.primary_root, rng.next_u64());
+    let secondary = Workload {
+        history: primary.history.clone(),
+        ..Workload::new(&pair.secondary_root, rng.next_u64())
+    };
+    (0..20 + rng.below(60)).for_each(|_| primary.run_random_op(&pair.primary));
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    pair.disconnect_replicas();
+    (0..1 + rng.below(40)).for_each(|_| primary.run_random_op(&pair.primary));
+    if rng.one_in(2) {
+        (0..rng.below(25)).for_each(|_| secondary.run_random_op(&pair.secondary));
+        pair.forget_secondary_ids();
+    }
+    let mut snapshot = take_snapshot(&pair, u64::MAX);
+    snapshot.skip_save.store(skipped_save, SeqCst);
+    let before = copy_of(&pair.secondary_root);
+    let mut plan = pair.plan();
+    let mut saves = 0;
+    for _ in 0..1 + rng.below(3) {
+        if rng.one_in(3) {
+            plan = Plan::everything();
+        }
+        let max_ops = if rng.one_in(2) { 20 } else { 80 };
+        let cut = Some(1 + rng.below(max_ops));
+        let volume = pair.primary.clone();
+        let live = std::cell::RefCell::new(Rng(rng.next_u64()));
+        let between = || {
+            if live.borrow_mut().one_in(3) {
+                primary.run_random_op(&volume);
+            }
+        };
+        let result = pair.run_session(plan, &between, cut);
+        drop(volume);
+        saves = snapshot.saves.load(SeqCst);
+        if result.is_ok() {
+            break;
+        }
+        plan = pair.plan();
+        if rng.one_in(2) && skipped_save == 0 {
+            // Simulate a killed engine, which keeps only its on-disk state.
+            let reopened = PreResyncSnapshot::open(
+                &open(&pair.secondary_root.join(META_DIR)),
+                BOOT,
+                || Ok(()),
+            )
+            .unwrap()
+            .expect("the snapshot exists");
+            pair.secondary
+                .objects
+                .set_snapshot_writer(Some(reopened.clone()));
+            snapshot = reopened;
+        }
+    }
+    pair.secondary.objects.write_pending_mtimes(0);
+    pair.secondary.objects.set_snapshot_writer(None);
+    drop(snapshot);
+    // A second rollback must change nothing.
+    for _ in 0..1 + rng.below(2) {
+        let root = open(&pair.secondary_root);
+        if let Err(err) = roll_back(root.as_fd(), &open(&pair.secondary_root.join(META_DIR))) {
+            return Outcome {
+                differences: vec![format!("rollback failed: {err}")],
+                saves,
+            };
+        }
+    }
+    let differences = differences(before.path(), &pair.secondary_root);
+    clear_flags(before.path());
+    if !differences.is_empty() && skipped_save == 0 {
+        eprintln!("{}", primary.history.borrow().join("\n"));
+    }
+    Outcome { differences, saves }
+}
+
+#[test]
+fn rollback_restores_the_original_tree() {
+    for seed in seeds(120) {
+        let found = run_history(seed, 0).differences;
+        assert!(
+            found.is_empty(),
+            "repeat with UNDERSTUDY_SEED={seed}:\n{}",
+            found.join("\n")
+        );
+    }
+}
+
+/// A large file that is rewritten sequentially is saved ahead of the writes, and is restored after
+/// an interruption.
+#[test]
+fn sequentially_rewritten_file_is_saved_ahead() {
+    use crate::resync::tests::workload::{create, fallocate, write};
+    const MIB: u64 = 1 << 20;
+    let mut pair = Pair::new(1024);
+    create(&pair.primary, "large").unwrap();
+    let fill = |pair: &Pair, byte| {
+        (0..24).for_each(|at| {
+            write(&pair.primary, "large", at * MIB, &vec![byte; MIB as usize]).unwrap()
+        })
+    };
+    fill(&pair, 1);
+    fallocate(
+        &pair.primary,
+        "large",
+        libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+        9 * MIB,
+        2 * MIB,
+    )
+    .unwrap();
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    pair.disconnect_replicas();
+    fill(&pair, 2);
+    let snapshot = take_snapshot(&pair, u64::MAX);
+    let before = copy_of(&pair.secondary_root);
+    let plan = pair.plan();
+    pair.run_session(plan, &|| (), Some(12)).unwrap_err();
+    assert!(
+        !differences(before.path(), &pair.secondary_root).is_empty(),
+        "the resync was interrupted before it changed anything"
+    );
+    pair.secondary.objects.set_snapshot_writer(None);
+    drop(snapshot);
+    roll_back(
+        open(&pair.secondary_root).as_fd(),
+        &open(&pair.secondary_root.join(META_DIR)),
+    )
+    .unwrap();
+    let found = differences(before.path(), &pair.secondary_root);
+    assert!(found.is_empty(), "{found:?}");
+}
+
+/// Regression test: a file was removed during a resync while the snapshot held another link to it.
+/// Its content stayed pending forever, and the session failed.
+#[test]
+fn file_removed_during_resync_is_not_left_pending() {
+    use crate::resync::tests::workload::{mkdir, put_file, remove};
+    let mut pair = Pair::new(1024);
+    let old = pair.secondary_root.join("old");
+    for dir in [&old, &pair.secondary_root.join("dir")] {
+        std::fs::create_dir(dir).unwrap();
+    }
+    std::fs::write(old.join("file"), "old").unwrap();
+    std::fs::hard_link(old.join("file"), pair.secondary_root.join("dir/file")).unwrap();
+    mkdir(&pair.primary, "dir").unwrap();
+    put_file(&pair.primary, "dir/file", b"new").unwrap();
+    let _snapshot = take_snapshot(&pair, u64::MAX);
+    let (volume, calls) = (pair.primary.clone(), std::cell::Cell::new(0));
+    // The callback runs after the entries of the root, then after those of the directory.
+    let between = || {
+        calls.set(calls.get() + 1);
+        if calls.get() == 2 {
+            remove(&volume, "dir/file").unwrap();
+        }
+    };
+    pair.run_session(Plan::everything(), &between, None)
+        .unwrap();
+    pair.secondary.objects.set_snapshot_writer(None);
+    assert!(calls.get() >= 2 && pair.differences().is_empty());
+}
+
+/// Negative control: omitting one save must cause a difference in some histories. It need not in
+/// all, because the unsaved object may never change.
+#[test]
+fn skipped_save_is_detected() {
+    let (mut tried, mut found) = (0, 0);
+    for seed in 0..12 {
+        let saves = run_history(seed, 0).saves;
+        for number in [1, 2, 3, saves / 3, saves / 2, saves.saturating_sub(1)] {
+            if number > 0 {
+                tried += 1;
+                found += usize::from(!run_history(seed, number).differences.is_empty());
+            }
+        }
+    }
+    assert!(
+        found * 4 > tried,
+        "only {found} of {tried} skipped saves were detected"
+    );
+}
+
+/// When the budget is exceeded, the snapshot is abandoned permanently and its space is freed. The
+/// resync still completes.
+#[test]
+fn resync_completes_after_snapshot_exceeds_budget() {
+    let mut pair = Pair::new(1024);
+    let primary = Workload::new(&pair.primary_root, 3);
+    (0..60).for_each(|_| primary.run_random_op(&pair.primary));
+    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    pair.disconnect_replicas();
+    (0..60).for_each(|_| primary.run_random_op(&pair.primary));
+    let snapshot = take_snapshot(&pair, 2000);
+    let plan = pair.plan();
+    pair.run_session(plan, &|| (), None).unwrap();
+    pair.disconnect_replicas();
+    pair.assert_equal("after a resync that exceeded the snapshot budget");
+    assert!(!snapshot.is_active());
+    let meta_dir = open(&pair.secondary_root.join(META_DIR));
+    assert!(matches!(
+        read_header(&meta_dir).unwrap().unwrap().stage,
+        Stage::Abandoned(_)
+    ));
+    assert!(
+        PreResyncSnapshot::open(&meta_dir, BOOT, || Ok(()))
+            .unwrap()
+            .is_none()
+    );
+    let root = open(&pair.secondary_root);
+    assert!(roll_back(root.as_fd(), &meta_dir).is_err());
+    assert!(
+        std::fs::metadata(pair.secondary_root.join(META_DIR).join("consistent/log"))
+            .unwrap()
+            .len()
+            <= 4096
+    );
+    discard(&meta_dir).unwrap();
+    remove_discarded(&meta_dir).unwrap();
+    assert!(read_header(&meta_dir).unwrap().is_none());
+}

@@ -1,0 +1,443 @@
+//! Preserves data that is unrelated to the peer's by moving the whole content of the directory into
+//! a conflict copy. Renaming needs no extra space, and its duration does not depend on the amount
+//! of data.
+//!
+//! Each step is durable before the next begins, so a crash at any point loses nothing:
+//! 1. The manifest is written before this replica records that it has a primary.
+//! 2. The top-level entries are moved before any operation from the peer is applied.
+//! 3. Excluded files, which are local to this node, are returned to their original paths.
+//! 4. The moved content is counted, concurrently with the resync.
+
+use super::copy::{self, CopyError, list_names, open_directory};
+use super::{
+    Budget, CopyBuilder, Manifest, MoveStage, NewestFile, NewestFiles, TREE, list, open_copies_dir,
+};
+use crate::apply::{Exclude, META_DIR};
+use crate::limits::CONFLICT_COPY_MAX_PASSES;
+use crate::objects::flags::retry_unlocked;
+use crate::objects::trees::open_file_or_dir;
+use crate::objects::{Kind, credentials};
+use crate::sys::Sys;
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{AtFlags, RenameFlags, statat};
+use rustix::io::Errno;
+use std::ffi::{CStr, CString, OsStr};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use uuid::Uuid;
+
+/// Durably records that the whole content of the directory must be preserved. This does not move
+/// anything yet.
+pub fn record_move_intent(meta_dir: impl AsFd, generation: Uuid, reason: &str) -> io::Result<()> {
+    let meta_dir = meta_dir.as_fd();
+    let pending = list(meta_dir)?
+        .into_iter()
+        .find(|tree| tree.moving == Some(MoveStage::Names));
+    match pending {
+        // A visible manifest need not be durable: the attempt that wrote it may have failed to flush.
+        Some(tree) => tree.store(&open_copies_dir(meta_dir)?),
+        None => create_pending_copy(meta_dir, generation, reason),
+    }
+}
+
+fn create_pending_copy(meta_dir: BorrowedFd<'_>, generation: Uuid, reason: &str) -> io::Result<()> {
+    let builder = CopyBuilder::begin(meta_dir, generation, Budget::with_limit(u64::MAX))?;
+    let pending = Manifest {
+        whole: true,
+        moving: Some(MoveStage::Names),
+        ..builder.manifest(generation, reason)
+    };
+    pending.store(&builder.copies_dir)
+}
+
+/// Performs or resumes the move recorded by [`record_move_intent`]. Afterwards, the directory
+/// contains only excluded files.
+pub fn move_into_copy(
+    root: BorrowedFd<'_>,
+    meta_dir: &OwnedFd,
+    exclude: &Exclude,
+) -> io::Result<()> {
+    credentials::as_root();
+    let copies_dir = open_copies_dir(meta_dir)?;
+    for _ in 0..CONFLICT_COPY_MAX_PASSES {
+        let next = list(meta_dir)?
+            .into_iter()
+            .find(|tree| matches!(tree.moving, Some(MoveStage::Names | MoveStage::Excluded)));
+        let Some(mut tree) = next else { return Ok(()) };
+        let to = open_tree(&copies_dir, &tree)?;
+        if tree.moving == Some(MoveStage::Names) {
+            copy::copy_attributes(root, to.as_fd())?;
+            if !move_entries(root, &to)? {
+                // An entry that was moved before a crash has since been recreated. Preserve the new
+                // one in a second conflict copy.
+                create_pending_copy(meta_dir.as_fd(), tree.generation, &tree.reason)?;
+            }
+            tree.moving = Some(MoveStage::Excluded);
+            tree.store(&copies_dir)?;
+        }
+        if !exclude.is_empty() {
+            restore_excluded(&to, root, exclude)?;
+        }
+        tree.moving = Some(MoveStage::Counted);
+        tree.store(&copies_dir)?;
+    }
+    Err(io::Error::other(
+        "another process keeps writing to the directory",
+    ))
+}
+
+/// Counts the content of moved conflict copies, completes their manifests and removes empty copies.
+/// This is a separate step because the totals are informational and counting can be slow.
+pub fn count_moved(meta_dir: &OwnedFd) -> io::Result<()> {
+    let copies_dir = open_copies_dir(meta_dir)?;
+    for tree in list(meta_dir)?
+        .into_iter()
+        .filter(|tree| tree.moving == Some(MoveStage::Counted))
+    {
+        let Some((totals, newest_files)) = measure_tree(
+            open_tree(&copies_dir, &tree)?.as_fd(),
+            Budget::with_limit(u64::MAX),
+        )?
+        else {
+            continue;
+        };
+        if totals.files + totals.directories == 0 {
+            super::remove(meta_dir, &tree.id)?;
+            continue;
+        }
+        let Budget {
+            files,
+            directories,
+            bytes,
+            ..
+        } = totals;
+        Manifest {
+            files,
+            directories,
+            bytes,
+            newest_files,
+            moving: None,
+            ..tree
+        }
+        .store(&copies_dir)?;
+    }
+    Ok(())
+}
+
+/// Returns the totals and the newest files of the tree under `dir`, without the metadata directory.
+/// Returns `None` if the size exceeds `budget`.
+pub fn measure_tree(
+    dir: BorrowedFd<'_>,
+    mut budget: Budget,
+) -> io::Result<Option<(Budget, Vec<NewestFile>)>> {
+    let mut newest = NewestFiles::default();
+    let result = walk(dir, |dir, name, path| {
+        if path == Path::new(META_DIR) {
+            return Ok(false);
+        }
+        let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => return Ok(false),
+            other => other?,
+        };
+        if Kind::from_mode(stat.st_mode) == Kind::Directory {
+            budget.directories += 1;
+            return Ok(true);
+        }
+        budget.files += 1;
+        newest.observe(
+            path,
+            stat.st_size as u64,
+            stat.st_mtime,
+            stat.st_mtime_nsec as u32,
+        );
+        budget
+            .charge(stat.st_blocks as u64 * 512)
+            .map_err(|_| Errno::DQUOT)?;
+        Ok(false)
+    });
+    match result {
+        Err(err) if err.raw_os_error() == Some(Errno::DQUOT.raw_os_error()) => Ok(None),
+        other => other.map(|()| Some((budget, newest.into_files()))),
+    }
+}
+
+pub fn open_tree(copies_dir: &OwnedFd, tree: &Manifest) -> io::Result<OwnedFd> {
+    let copy_dir = open_directory(copies_dir.as_fd(), &CString::new(tree.id.as_str())?)?;
+    Ok(open_directory(copy_dir.as_fd(), TREE)?)
+}
+
+/// Moves the top-level entries of `root` into `to`. Returns false if an entry was skipped because
+/// its name already exists there.
+fn move_entries(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
+    let mut moved_all = true;
+    for name in list_names(root)? {
+        if matches!(name.as_bytes(), b"lost+found") || name.as_bytes() == META_DIR.as_bytes() {
+            continue;
+        }
+        match rename(root, &name, to.as_fd()) {
+            Ok(()) | Err(Errno::NOENT) => {}
+            Err(Errno::EXIST) => moved_all = false,
+            Err(err) => {
+                return Err(io::Error::other(format!(
+                    "{}: {err}",
+                    name.to_string_lossy()
+                )));
+            }
+        }
+    }
+    crate::faults::step("move-flush")?;
+    rustix::fs::fsync(root)?;
+    rustix::fs::fsync(to)?;
+    Ok(moved_all)
+}
+
+fn rename(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
+    crate::faults::step("move-name")?;
+    let entry = open_file_or_dir(from, name)?;
+    let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([from]).collect();
+    retry_unlocked(&fds, || {
+        rustix::fs::renameat_with(from, name, to, name, RenameFlags::NOREPLACE)
+    })
+}
+
+fn link(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
+    crate::faults::step("link-name")?;
+    let file = open_file_or_dir(from, name)?;
+    let fds: Vec<_> = file.iter().map(AsFd::as_fd).collect();
+    retry_unlocked(&fds, || {
+        rustix::fs::linkat(from, name, to, name, AtFlags::empty())
+    })
+}
+
+/// Returns excluded files to the directory, because they are local to this node.
+///
+/// Below the top level they are linked instead of moved. The resync deletes a directory that the
+/// primary lacks together with the excluded files in it, so the conflict copy must keep them too.
+fn restore_excluded(tree: &OwnedFd, root: BorrowedFd<'_>, exclude: &Exclude) -> io::Result<()> {
+    walk(tree.as_fd(), |dir, name, path| {
+        let is_directory = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
+            .is_ok_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory);
+        if !exclude.covers_path(path) {
+            return Ok(is_directory);
+        }
+        let is_top_level = path.components().count() == 1;
+        let returned = if is_top_level {
+            rename(dir, name, root)
+        } else if is_directory {
+            // Creates the directory itself, which may be empty.
+            create_parents(tree, root, &path.join("entry"))?;
+            return Ok(true);
+        } else {
+            link(dir, name, create_parents(tree, root, path)?.as_fd())
+        };
+        match returned {
+            // A file that now exists at the original path is newer, so this one stays in the
+            // conflict copy.
+            Ok(()) | Err(Errno::EXIST | Errno::NOENT) => Ok(false),
+            Err(err) => Err(err),
+        }
+    })?;
+    Ok(rustix::fs::fsync(root)?)
+}
+
+/// Opens the parent directory of `path` under `root`, creating missing ancestors from their
+/// counterparts in `tree`.
+pub(super) fn create_parents(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) -> Sys<OwnedFd> {
+    let (mut from, mut to) = (rustix::io::dup(tree)?, rustix::io::dup(root)?);
+    for part in path.parent().into_iter().flat_map(Path::components) {
+        let name = CString::new(part.as_os_str().as_bytes()).map_err(|_| Errno::INVAL)?;
+        to = copy::copy_empty_directory(
+            from.as_fd(),
+            &name,
+            to.as_fd(),
+            &mut Budget::with_limit(u64::MAX),
+        )
+        .map_err(|err| match err {
+            CopyError::System(err) => err,
+            CopyError::Budget(_) => Errno::NOSPC,
+        })?;
+        from = open_directory(from.as_fd(), &name)?;
+    }
+    Ok(to)
+}
+
+/// Calls `visit` with the parent directory, name and relative path of every entry. `visit` returns
+/// true if the entry is a directory to descend into.
+pub(crate) fn walk(
+    tree: BorrowedFd<'_>,
+    mut visit: impl FnMut(BorrowedFd<'_>, &CStr, &Path) -> Sys<bool>,
+) -> io::Result<()> {
+    let mut open = vec![(Rc::new(rustix::io::dup(tree)?), PathBuf::new())];
+    let mut pending: Vec<(Rc<OwnedFd>, CString, PathBuf)> = Vec::new();
+    loop {
+        if let Some((dir, path)) = open.pop() {
+            for name in list_names((*dir).as_fd())? {
+                let path = path.join(OsStr::from_bytes(name.as_bytes()));
+                pending.push((dir.clone(), name, path));
+            }
+        }
+        let Some((dir, name, path)) = pending.pop() else {
+            return Ok(());
+        };
+        if visit((*dir).as_fd(), &name, &path)? {
+            open.push((Rc::new(open_directory((*dir).as_fd(), &name)?), path));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conflict_copy::remove_unfinished;
+    use std::fs;
+
+    struct Replica {
+        temp: tempfile::TempDir,
+        root: OwnedFd,
+        meta_dir: OwnedFd,
+    }
+
+    impl Replica {
+        fn new() -> Replica {
+            let temp = tempfile::tempdir().unwrap();
+            fs::create_dir(temp.path().join(META_DIR)).unwrap();
+            let root = open_directory(
+                rustix::fs::CWD,
+                &CString::new(temp.path().as_os_str().as_bytes()).unwrap(),
+            )
+            .unwrap();
+            let meta_dir = open_directory(root.as_fd(), &CString::new(META_DIR).unwrap()).unwrap();
+            Replica {
+                temp,
+                root,
+                meta_dir,
+            }
+        }
+
+        fn write(&self, path: &str, content: &str) {
+            let path = self.temp.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+        }
+
+        fn has(&self, path: &str) -> bool {
+            self.temp.path().join(path).exists()
+        }
+
+        fn run_move(&self, exclude: &[&str]) {
+            let exclude = Exclude::new(
+                &exclude
+                    .iter()
+                    .map(|pattern| (*pattern).to_owned())
+                    .collect::<Vec<_>>(),
+            )
+            .unwrap();
+            move_into_copy(self.root.as_fd(), &self.meta_dir, &exclude).unwrap();
+        }
+
+        fn read_copy(&self, index: usize, path: &str) -> Option<String> {
+            let tree = &list(&self.meta_dir).unwrap()[index];
+            fs::read_to_string(
+                self.temp
+                    .path()
+                    .join(META_DIR)
+                    .join("kept")
+                    .join(&tree.id)
+                    .join("tree")
+                    .join(path),
+            )
+            .ok()
+        }
+    }
+
+    #[test]
+    fn move_preserves_paths_and_leaves_excluded_files() {
+        let replica = Replica::new();
+        for path in [
+            "a/b/file",
+            "a/b/x.tmp",
+            "cache/deep/one",
+            "local",
+            "top",
+            "lost+found/x",
+        ] {
+            replica.write(path, path);
+        }
+        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
+        assert!(
+            replica.has("top"),
+            "recording the intent must not move anything"
+        );
+        // The cleanup at engine start must not remove a copy whose move is pending.
+        remove_unfinished(&replica.meta_dir).unwrap();
+        replica.run_move(&["/cache/**", "/local", "/a/b/*.tmp"]);
+        for (path, stays) in [
+            ("a/b/file", false),
+            ("top", false),
+            ("a/b/x.tmp", true),
+            ("cache/deep/one", true),
+            ("local", true),
+            ("lost+found/x", true),
+        ] {
+            assert_eq!(replica.has(path), stays, "{path}");
+            let is_in_copy = !matches!(path, "local" | "lost+found/x");
+            assert_eq!(
+                replica.read_copy(0, path).as_deref(),
+                is_in_copy.then_some(path)
+            );
+        }
+        count_moved(&replica.meta_dir).unwrap();
+        let copies = list(&replica.meta_dir).unwrap();
+        assert_eq!(
+            (
+                copies.len(),
+                copies[0].files,
+                copies[0].whole,
+                copies[0].moving
+            ),
+            (1, 4, true, None)
+        );
+    }
+
+    #[test]
+    fn interrupted_move_resumes_and_preserves_recreated_files() {
+        let replica = Replica::new();
+        replica.write("one", "first");
+        replica.write("two", "first");
+        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
+        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "said again").unwrap();
+        assert_eq!(list(&replica.meta_dir).unwrap().len(), 1);
+        // Simulate a file that was moved before a crash and then recreated.
+        let tree = open_tree(
+            &open_copies_dir(&replica.meta_dir).unwrap(),
+            &list(&replica.meta_dir).unwrap()[0],
+        )
+        .unwrap();
+        rename(replica.root.as_fd(), c"one", tree.as_fd()).unwrap();
+        replica.write("one", "second");
+        replica.run_move(&[]);
+        assert!(!replica.has("one") && !replica.has("two"));
+        assert_eq!(
+            (
+                replica.read_copy(0, "one").as_deref(),
+                replica.read_copy(0, "two").as_deref()
+            ),
+            (Some("first"), Some("first"))
+        );
+        assert_eq!(replica.read_copy(1, "one").as_deref(), Some("second"));
+    }
+
+    #[test]
+    fn empty_directory_creates_no_conflict_copy() {
+        let replica = Replica::new();
+        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
+        replica.run_move(&[]);
+        count_moved(&replica.meta_dir).unwrap();
+        assert_eq!(list(&replica.meta_dir).unwrap(), []);
+        replica.write("later", "stays");
+        replica.run_move(&[]);
+        assert!(replica.has("later"));
+    }
+}

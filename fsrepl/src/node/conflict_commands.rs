@@ -1,0 +1,261 @@
+//! The operator's commands for conflict copies (`understudy kept`). They work both through an
+//! engine and on a directory without one.
+
+use super::api::{
+    ConflictCopies, ConflictCopyInfo, DONE, DataAtRisk, ExportResponse, PendingCopy, Request,
+    SCHEMA, encode_response,
+};
+use super::consistency;
+use crate::apply::META_DIR;
+use crate::conflict_copy::{self, Manifest, copy};
+use crate::identity::Identity;
+use crate::limits::MAX_REPORTED_CONFLICT_COPIES;
+use crate::objects::credentials;
+use crate::objects::trees::remove_tree;
+use crate::report::{Failure, FailureKind};
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{CWD, Mode, OFlags};
+use rustix::io::Errno;
+use serde_json::Value;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+
+const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
+
+pub(super) fn access_failure(err: &io::Error) -> Failure {
+    Failure::new(
+        FailureKind::Failed,
+        "cannot access the conflict copies",
+        err.to_string(),
+        "check the file system of the directory",
+    )
+}
+
+/// Returns the conflict copies of a replica, with their paths.
+pub(super) fn list(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInfo> {
+    let copies = conflict_copy::list(meta_dir).unwrap_or_else(|err| {
+        tracing::warn!(%err, "failed to list the conflict copies");
+        Vec::new()
+    });
+    let copies_dir = dir.join(META_DIR).join("kept");
+    let to_status = |tree: Manifest| ConflictCopyInfo {
+        path: copies_dir.join(&tree.id).join("tree"),
+        id: tree.id,
+        time: tree.time,
+        reason: tree.reason,
+        generation: tree.generation,
+        files: tree.files,
+        directories: tree.directories,
+        bytes: tree.bytes,
+        renamed_in: tree.renamed_in,
+        newest_files: tree.newest_files,
+        whole: tree.whole,
+        moving: tree.moving,
+        ..ConflictCopyInfo::default()
+    };
+    copies.into_iter().map(to_status).collect()
+}
+
+/// Returns a summary of the newest conflict copies, for reporting to the other node.
+pub fn summarize_newest(mut copies: Vec<ConflictCopyInfo>) -> Vec<ConflictCopyInfo> {
+    copies.drain(..copies.len().saturating_sub(MAX_REPORTED_CONFLICT_COPIES));
+    copies
+        .iter_mut()
+        .for_each(|tree| (tree.renamed_in, tree.newest_files) = Default::default());
+    copies
+}
+
+fn not_found(verb: &str, id: &str) -> Failure {
+    Failure::new(
+        FailureKind::Failed,
+        format!("cannot {verb} {id}"),
+        "there is no conflict copy with that name",
+        "list the conflict copies with `understudy kept`",
+    )
+}
+
+/// Removes a conflict copy permanently.
+pub(super) fn remove(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
+    match conflict_copy::remove(meta_dir, id) {
+        Ok(true) => {
+            tracing::info!(id, "removed a conflict copy on request");
+            Ok(())
+        }
+        Ok(false) => Err(not_found("remove", id)),
+        Err(err) if err.kind() == io::ErrorKind::ResourceBusy => Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot remove {id}"),
+            "this node's files have not all been moved into it yet",
+            "connect the primary so that the move completes, then try again",
+        )),
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+            let hint = "start the module, or make its directories writable with `understudy unguard`, then try again";
+            Err(Failure::new(
+                FailureKind::Refused,
+                format!("cannot remove {id}"),
+                "the directory is protected by a read-only mount",
+                hint,
+            ))
+        }
+        Err(error) => Err(access_failure(&error)),
+    }
+}
+
+/// Returns the conflict copies and the snapshot of a directory on which no engine is running.
+///
+/// # Errors
+/// `dir` cannot be opened. A directory that is not a replica yields an empty result.
+pub fn list_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
+    let Some(meta_dir) = open_meta_dir(dir)? else {
+        return Ok(ConflictCopies {
+            schema: SCHEMA,
+            ..ConflictCopies::default()
+        });
+    };
+    // An unreadable identity is reported elsewhere and must not hide the conflict copies.
+    let identity = std::fs::File::open(dir)
+        .ok()
+        .and_then(|root| Identity::load(root).ok()?);
+    let identity = identity.as_ref();
+    Ok(ConflictCopies {
+        schema: SCHEMA,
+        kept: list(&meta_dir, dir),
+        consistent: identity
+            .and_then(|identity| consistency::snapshot_status(&meta_dir, identity, None)),
+        crash_consistent: identity
+            .is_some_and(|identity| consistency::is_crash_consistent(&meta_dir, identity)),
+        last_sync: identity.and_then(|identity| identity.last_sync.clone()),
+        pending: Vec::from_iter(
+            identity
+                .is_some_and(Identity::needs_conflict_copy)
+                .then(|| PendingCopy {
+                    path: dir.to_owned(),
+                    error: None,
+                }),
+        ),
+    })
+}
+
+/// Walks the replicated directory `dir`. Returns `None` if it cannot be read, which must not prevent
+/// a waiver: a failing disk is one reason for it.
+pub(super) fn data_at_risk(dir: &Path) -> Option<DataAtRisk> {
+    credentials::as_root();
+    let (total, newest_files) = std::fs::File::open(dir)
+        .and_then(|root| {
+            conflict_copy::measure_tree(root.as_fd(), conflict_copy::Budget::with_limit(u64::MAX))
+        })
+        .inspect_err(|err| tracing::warn!(%err, "cannot list the data that a waiver affects"))
+        .ok()??;
+    Some(DataAtRisk {
+        path: dir.to_owned(),
+        files: total.files,
+        bytes: total.bytes,
+        newest_files,
+    })
+}
+
+/// Returns true if a directory on which no engine is running holds a conflict copy.
+///
+/// # Errors
+/// The conflict copies cannot be listed. Unlike [`list_offline`], this does not report that as
+/// "none".
+pub fn has_any(dir: &Path) -> Result<bool, Failure> {
+    let Some(meta_dir) = open_meta_dir(dir)? else {
+        return Ok(false);
+    };
+    let copies = conflict_copy::list(&meta_dir).map_err(|err| access_failure(&err))?;
+    Ok(!copies.is_empty())
+}
+
+/// Handles a request to list, remove or export conflict copies for a directory on which no engine
+/// is running.
+///
+/// # Errors
+/// No copy has that ID, or it cannot be removed or copied. Any other request fails with
+/// `Unreachable`.
+pub fn handle_offline(dir: &Path, request: &Request) -> Result<Value, Failure> {
+    match request {
+        Request::ListConflictCopies {} => encode_response(list_offline(dir)?),
+        Request::KeptRemove { id } => remove(
+            &open_meta_dir(dir)?.ok_or_else(|| not_found("remove", id))?,
+            id,
+        )
+        .and(encode_response(DONE)),
+        Request::KeptExport { id, to } => encode_response(export(
+            &open_meta_dir(dir)?.ok_or_else(|| not_found("copy", id))?,
+            (id, dir),
+            to,
+        )?),
+        _ => Err(Failure::new(
+            FailureKind::Unreachable,
+            "cannot perform the request",
+            "no engine is running on this node",
+            "start the module",
+        )),
+    }
+}
+
+fn open_meta_dir(dir: &Path) -> Result<Option<OwnedFd>, Failure> {
+    match rustix::fs::open(dir.join(META_DIR), DIRECTORY_FLAGS, Mode::empty()) {
+        Err(Errno::NOENT) => Ok(None),
+        other => other.map(Some).map_err(|err| access_failure(&err.into())),
+    }
+}
+
+/// Copies a conflict copy to a directory where an application can use it. If that fails, the
+/// partial result is removed.
+pub(super) fn export(
+    meta_dir: &OwnedFd,
+    (id, dir): (&str, &Path),
+    to: &Path,
+) -> Result<ExportResponse, Failure> {
+    let refused = |err: String| {
+        let hint =
+            "specify a directory that is empty or does not exist, outside the replicated directory";
+        Failure::new(
+            FailureKind::Refused,
+            format!("cannot copy {id} to {}", to.display()),
+            err,
+            hint,
+        )
+    };
+    if !to.is_absolute() || to.starts_with(dir) {
+        return Err(refused(
+            "the path must be absolute and outside the replicated directory".into(),
+        ));
+    }
+    credentials::as_root();
+    match rustix::fs::mkdir(to, Mode::RWXU) {
+        Ok(()) | Err(Errno::EXIST) => {}
+        Err(err) => return Err(refused(err.to_string())),
+    }
+    let target_dir = rustix::fs::openat(CWD, to, DIRECTORY_FLAGS, Mode::empty())
+        .map_err(|err| refused(err.to_string()))?;
+    let existing = copy::list_names(target_dir.as_fd()).map_err(|err| refused(err.to_string()))?;
+    if existing.iter().any(|name| name.as_c_str() != c"lost+found") {
+        return Err(refused("it is not empty".into()));
+    }
+    let exported = conflict_copy::export(meta_dir, id, target_dir.as_fd()).map_err(|err| {
+        for name in copy::list_names(target_dir.as_fd())
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|name| !existing.contains(name))
+        {
+            let _ = remove_tree(&target_dir, &name, &AtomicBool::new(false));
+        }
+        refused(err.to_string())
+    })?;
+    let tree = exported.ok_or_else(|| not_found("copy", id))?;
+    Ok(ExportResponse {
+        schema: SCHEMA,
+        exported: id.to_owned(),
+        to: to.to_owned(),
+        whole: tree.whole,
+        files: tree.files,
+        bytes: tree.bytes,
+    })
+}

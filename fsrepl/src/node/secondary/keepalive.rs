@@ -1,0 +1,91 @@
+//! Monitors a session's connections from a dedicated thread that never blocks on other work.
+
+use super::Secondary;
+use crate::limits::RETRY_REPORT_DELAY;
+use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
+use crate::replica::mode::mtu_black_hole;
+use crate::replica::secondary::Session;
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// Starts monitoring `session`. The primary is considered lost after `timeout` of silence.
+pub(super) fn start(
+    secondary: Arc<Secondary>,
+    session: Arc<Session>,
+    timeout: Duration,
+) -> io::Result<JoinHandle<()>> {
+    std::thread::Builder::new()
+        .name("pulse".into())
+        .spawn(move || monitor(&secondary, &session, timeout))
+}
+
+fn monitor(secondary: &Secondary, session: &Session, timeout: Duration) {
+    let mut resync_reported = false;
+    let mut keepalive = Keepalive::new_responder(timeout, session.now());
+    let mut bulk_stall = StallDetector::new(timeout);
+    crate::sys::set_timer_slack(keepalive.slack());
+    loop {
+        let (last_received, last_sent) = session.last_received_and_sent();
+        let now = session.now();
+        if session.wait_for_end(
+            bulk_stall.next_check_in(now, keepalive.next_check_in(now, last_received, last_sent)),
+        ) {
+            return;
+        }
+        if !resync_reported && session.now() > RETRY_REPORT_DELAY {
+            resync_reported = true;
+            secondary.publish_resync_status();
+        }
+        let (last_received, last_sent) = session.last_received_and_sent();
+        let now = session.now();
+        match keepalive.tick(now, last_received, last_sent) {
+            PeerHealth::Healthy => {}
+            PeerHealth::KeepaliveDue => session.send_keepalive(),
+            PeerHealth::Lost(silence) => {
+                let reason = format!(
+                    "the primary has been silent for {:.1} s",
+                    silence.as_secs_f32()
+                );
+                return session.close_with_reason(reason, "primary_silent");
+            }
+        }
+        // Skip the check if the lock is busy, because its holder may be waiting for this session to
+        // end.
+        let bulk = secondary
+            .current
+            .try_lock()
+            .and_then(|current| current.as_ref()?.bulk.clone());
+        let Some((bulk, stats)) =
+            bulk.and_then(|bulk| bulk.send_stats().map(|stats| (bulk, stats)))
+        else {
+            continue;
+        };
+        // If small packets are not arriving either, the primary ends the session.
+        if bulk_stall
+            .tick(
+                now,
+                keepalive.grace_start(),
+                stats.has_unacked,
+                stats.bytes_acked,
+            )
+            .is_none()
+            || !session.is_sent_data_acked()
+        {
+            continue;
+        }
+        let (reason, _) = mtu_black_hole("the primary");
+        bulk.shutdown();
+        if session.was_in_sync() {
+            // While in sync, only a verify sends large responses on this connection.
+            tracing::warn!(
+                reason,
+                "a response to the primary's query could not be delivered"
+            );
+        } else {
+            session.fail(&reason);
+            return session.close();
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! The conflict copy that must exist before a resync overwrites this replica (ADR 61).
+
+use super::Secondary;
+use crate::activity_log::{DirtySet, RegionKey};
+use crate::apply::Exclude;
+use crate::conflict_copy::{self, Budget, Provenance};
+use crate::identity::{ConflictCopy, ConflictScope, boot_id};
+use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE, OUT_OF_BAND_GRACE};
+use crate::node::ctime_scan::Span;
+use crate::node::out_of_band;
+use crate::objects::Objects;
+use crate::replica::Compare;
+use crate::replica::secondary::Session;
+use crate::report::DataState;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+/// The outcome of the latest attempt to make a conflict copy since the pair was last in sync. The
+/// obligations themselves are on disk, so losing this state only causes another attempt.
+#[derive(Default)]
+pub(super) enum CopyAttempt {
+    #[default]
+    NotFailed,
+    /// The primary reconnects every few seconds, and an attempt may copy gigabytes before it fails.
+    Failed {
+        retry_at: Instant,
+        free_bytes: u64,
+        message: String,
+    },
+    Waived,
+}
+
+/// The progress of the scan for files that were modified while no engine was running.
+#[derive(Clone, Default)]
+pub(super) enum StartupScan {
+    #[default]
+    NotRunning,
+    /// It is looking for modifications in these periods.
+    NothingFound(Vec<Span>),
+    ModificationsFound,
+}
+
+impl Secondary {
+    /// Scans for out-of-band modifications in the background, and preserves what it finds.
+    pub fn start_scan(self: &Arc<Secondary>, spans: Vec<Span>) -> io::Result<()> {
+        *self.scan.lock() = StartupScan::NothingFound(spans.clone());
+        let secondary = self.clone();
+        let scan = move || {
+            secondary.scan_out_of_band(&spans, true);
+            *secondary.scan.lock() = StartupScan::NotRunning;
+        };
+        let thread = std::thread::Builder::new().name("underneath".into());
+        thread.spawn(scan).map(drop)
+    }
+
+    pub(super) fn note_modification(&self) {
+        let mut scan = self.scan.lock();
+        if matches!(*scan, StartupScan::NothingFound(_)) {
+            *scan = StartupScan::ModificationsFound;
+        }
+    }
+
+    /// Delays the resync until modified files have been preserved. If the scan has found nothing
+    /// and the resync would not revert a modification, the delay is at most [`OUT_OF_BAND_GRACE`],
+    /// so that it does not grow with the tree.
+    ///
+    /// # Errors
+    /// The session ended first.
+    pub(super) fn wait_for_scan(
+        &self,
+        session: &Session,
+        compare: Compare,
+        sender_dirty: &DirtySet,
+    ) -> Result<(), String> {
+        let started = Instant::now();
+        let scan = self.scan.lock().clone();
+        let needs_result = match scan {
+            StartupScan::NothingFound(spans) if compare == Compare::Changed => {
+                let dirty = self.activity_log.dirty().union(sender_dirty);
+                out_of_band::is_any_modified(session.objects(), &dirty, &spans)
+            }
+            _ => true,
+        };
+        loop {
+            let scan = self.scan.lock().clone();
+            match scan {
+                StartupScan::NotRunning => return Ok(()),
+                StartupScan::NothingFound(_)
+                    if !needs_result && started.elapsed() >= OUT_OF_BAND_GRACE =>
+                {
+                    return Ok(());
+                }
+                _ if session.cause().is_some() => {
+                    return Err(
+                        "the scan for files modified out of band has not finished; the \
+                                resync is retried automatically"
+                            .into(),
+                    );
+                }
+                _ => std::thread::sleep(Duration::from_millis(2)),
+            }
+        }
+    }
+
+    /// Makes the outstanding conflict copy, if any, and then records that the resync begins.
+    ///
+    /// # Errors
+    /// Returns a message for the operator. The data is unchanged, the obligation remains on disk,
+    /// and nothing of the session may be applied.
+    pub(super) fn preserve_conflicts(
+        &self,
+        objects: &Objects,
+        exclude: &Exclude,
+        compare: Compare,
+        sender_dirty: &DirtySet,
+    ) -> Result<(), String> {
+        let identity = self.identity().ok_or("the replica has no identity")?;
+        let fulfilled = identity.conflict_copy;
+        match fulfilled {
+            ConflictCopy::Required { scope, session } => {
+                let provenance = Provenance {
+                    generation: identity.current,
+                    session: Some(session),
+                    reason: "this node had data that the primary lacks",
+                };
+                // Without common change tracking, the activity logs do not name the differences.
+                let scope = match compare {
+                    Compare::Changed => scope,
+                    Compare::Attributes | Compare::Content => ConflictScope::Everything,
+                };
+                self.attempt_copy(|| {
+                    self.copy_conflicts(objects, exclude, scope, sender_dirty, provenance)?;
+                    Ok(crate::faults::step("conflict-copy-made")?)
+                })?;
+            }
+            _ if identity.data() == DataState::Inconsistent => return Ok(()),
+            // The obligation was waived after this session had been admitted.
+            ConflictCopy::NotRequired | ConflictCopy::Waived => {}
+        }
+        let boot = boot_id().unwrap_or_default();
+        let mut may_apply = false;
+        self.update_identity(|identity| {
+            if identity.conflict_copy == fulfilled {
+                identity.conflict_copy = ConflictCopy::NotRequired;
+            }
+            identity.begin_receiving(boot);
+            may_apply = !identity.needs_conflict_copy();
+        })?;
+        may_apply.then_some(()).ok_or_else(|| {
+            "more data must be preserved before the resync; this is retried automatically".into()
+        })
+    }
+
+    /// Runs `copy`, unless an operator has waived it, or it failed recently and no space has been
+    /// freed since. Every conflict copy that blocks a resync goes through here.
+    pub(super) fn attempt_copy(&self, copy: impl FnOnce() -> io::Result<()>) -> Result<(), String> {
+        let free_bytes =
+            || rustix::fs::fstatvfs(&self.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
+        match &*self.copy_attempt.lock() {
+            CopyAttempt::Waived => return Ok(()),
+            CopyAttempt::Failed {
+                retry_at,
+                free_bytes: previous_free_bytes,
+                message,
+            } if Instant::now() < *retry_at
+                && free_bytes() < previous_free_bytes + CONFLICT_COPY_RETRY_SPACE =>
+            {
+                return Err(message.clone());
+            }
+            CopyAttempt::NotFailed | CopyAttempt::Failed { .. } => {}
+        }
+        let started = Instant::now();
+        let result = copy().map_err(|err| self.describe_failed_copy(&err));
+        let mut attempt = self.copy_attempt.lock();
+        if !matches!(*attempt, CopyAttempt::Waived) {
+            *attempt = match &result {
+                Ok(()) => CopyAttempt::NotFailed,
+                Err(message) => CopyAttempt::Failed {
+                    retry_at: Instant::now() + started.elapsed() * CONFLICT_COPY_BACKOFF,
+                    free_bytes: free_bytes(),
+                    message: message.clone(),
+                },
+            };
+        }
+        drop(attempt);
+        self.status.notify_watchers();
+        result
+    }
+
+    /// Returns the reason why no resync can begin, or `None` if it is not blocked.
+    pub fn resync_blocked(&self) -> Option<String> {
+        match &*self.copy_attempt.lock() {
+            CopyAttempt::Failed { message, .. } => Some(message.clone()),
+            CopyAttempt::NotFailed => self.declined.lock().clone(),
+            CopyAttempt::Waived => None,
+        }
+    }
+
+    fn describe_failed_copy(&self, err: &io::Error) -> String {
+        // The engines of a module's further directories are named `MODULE:DIRECTORY`.
+        let module = self.options.name.split(':').next().unwrap_or_default();
+        let (cause, hint) = match err.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
+                "not enough free space (a copy may use half of it)".to_owned(),
+                "free some space",
+            ),
+            _ => (err.to_string(), "repair the file system"),
+        };
+        format!(
+            "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only the \
+             secondary has with `understudy kept {module} waive`",
+            self.dir.display()
+        )
+    }
+
+    fn copy_conflicts(
+        &self,
+        objects: &Objects,
+        exclude: &Exclude,
+        scope: ConflictScope,
+        sender_dirty: &DirtySet,
+        provenance: Provenance<'_>,
+    ) -> io::Result<()> {
+        // The engine may have exited between finishing the copy and recording that.
+        let is_done = |tree: &conflict_copy::Manifest| {
+            (tree.generation, tree.session) == (provenance.generation, provenance.session)
+                && (scope != ConflictScope::Everything || tree.whole)
+        };
+        if conflict_copy::list(&self.meta_dir)?.iter().any(is_done) {
+            // The manifest is visible, but the flush of its directory may have failed.
+            return Ok(crate::sys::syncfs(&self.meta_dir)?);
+        }
+        let mut dirty = match scope {
+            ConflictScope::Changes => self.activity_log.dirty(),
+            ConflictScope::ChangesOfBoth => self.activity_log.dirty().union(sender_dirty),
+            ConflictScope::Everything => DirtySet::everything(),
+        };
+        if !conflict_copy::has_dirty_objects(objects, &dirty) {
+            return Ok(());
+        }
+        // For a history of its own, a complete tree is more useful than single files, because an
+        // application can start on it. Unflushed writes do not justify that cost at every crash.
+        let budget = Budget::from_free_space(&self.root)?;
+        if scope == ConflictScope::Changes
+            && conflict_copy::can_copy_everything(objects, &self.meta_dir, &budget)?
+        {
+            dirty = DirtySet::everything();
+        }
+        let copy = conflict_copy::preserve_changes(
+            objects,
+            &self.meta_dir,
+            (&dirty, exclude),
+            provenance,
+            budget,
+        )?;
+        if let Some(tree) = copy {
+            tracing::warn!(
+                id = tree.id,
+                files = tree.files,
+                bytes = tree.bytes,
+                "made a conflict copy of data that the primary lacks; see `understudy kept`"
+            );
+        }
+        Ok(())
+    }
+
+    /// Preserves objects that were modified out of band, before a resync reverts them. If that
+    /// fails, the resync is blocked until a copy succeeds or is waived.
+    ///
+    /// # Errors
+    /// Neither the copy nor the obligation could be written. The objects must not be reverted.
+    pub(super) fn preserve_out_of_band_changes(&self, keys: &[RegionKey]) -> Result<(), String> {
+        let copy = || {
+            let objects = self.objects()?;
+            let dirty = DirtySet::new(keys.iter().copied(), objects.table.next_id());
+            let provenance = Provenance {
+                generation: Uuid::nil(),
+                session: None,
+                reason: "it was modified while no engine was running, and the resync reverted it",
+            };
+            let budget = Budget::from_free_space(&self.root)?;
+            let selection = (&dirty, &Exclude::default());
+            conflict_copy::preserve_changes(&objects, &self.meta_dir, selection, provenance, budget)
+        };
+        let Err(err) = copy() else { return Ok(()) };
+        tracing::error!(%err, "cannot make a conflict copy of files modified out of band");
+        self.update_identity(|identity| identity.require_conflict_copy(ConflictScope::Changes))
+    }
+
+    /// Allows the next resync to proceed without the outstanding conflict copy. Returns false if
+    /// none is outstanding.
+    pub fn waive_conflict_copy(&self, dry_run: bool) -> Result<bool, String> {
+        let is_outstanding = self
+            .identity()
+            .is_some_and(|current| current.needs_conflict_copy())
+            || matches!(*self.copy_attempt.lock(), CopyAttempt::Failed { .. });
+        if is_outstanding && !dry_run {
+            self.update_identity(|identity| {
+                if identity.needs_conflict_copy() {
+                    identity.conflict_copy = ConflictCopy::Waived;
+                }
+            })?;
+            *self.copy_attempt.lock() = CopyAttempt::Waived;
+            self.status.notify_watchers();
+            tracing::warn!(
+                "an operator waived the conflict copy; the next resync discards the data"
+            );
+        }
+        Ok(is_outstanding)
+    }
+}

@@ -1,0 +1,103 @@
+//! Conflict copies of files that a resync would replace although the application did not change
+//! them through the primary's mount.
+
+use super::Secondary;
+use crate::activity_log::{Aspect, RegionKey};
+use crate::apply::Exclude;
+use crate::conflict_copy;
+use crate::id::{ObjectId, Timestamp};
+use crate::node::exclusions;
+use crate::objects::Objects;
+use rustix::fs::Stat;
+use std::io;
+use std::path::Path;
+
+impl Secondary {
+    /// Preserves every object that is not in `unmodified`, a sorted list of inclusive ID ranges,
+    /// because the primary's tree was modified out of band.
+    ///
+    /// A long copy can outlast its session. The primary then repeats `request`, and the repetition
+    /// waits for the first copy instead of making a second one.
+    pub(super) fn preserve_modified(
+        &self,
+        objects: &Objects,
+        request: Timestamp,
+        unmodified: &[(ObjectId, ObjectId)],
+    ) -> Result<(), String> {
+        let mut preserved = self.preserved_request.lock();
+        // An incomplete first copy holds nothing that came from an application.
+        let is_first_copy = self.generation().is_none_or(|current| current.is_nil());
+        if *preserved == Some(request) || is_first_copy {
+            return Ok(());
+        }
+        let exclude = match self.current.lock().as_ref() {
+            Some(current) => Exclude::new(&current.exclude)?,
+            None => return Err("the session has ended".into()),
+        };
+        let is_unmodified = |id: ObjectId| {
+            let index = unmodified.partition_point(|(_, last)| *last < id);
+            unmodified.get(index).is_some_and(|(first, _)| *first <= id)
+        };
+        let reason = "the other node's directory was modified while it was not mounted";
+        self.preserve_selected(&exclude, reason, |_, stat| {
+            !objects
+                .table
+                .by_inode(stat.st_ino)
+                .is_some_and(is_unmodified)
+        })?;
+        *preserved = Some(request);
+        Ok(())
+    }
+
+    /// Marks everything dirty if an exclude pattern was removed, and returns the removed patterns.
+    /// Must be called before the primary can query this node's dirty regions.
+    pub(super) fn mark_newly_included(&self, patterns: &[String]) -> io::Result<Exclude> {
+        let removed = exclusions::removed_patterns(&self.meta_dir, patterns)?;
+        if !removed.is_empty() {
+            let everything = Aspect::ALL.into_iter().map(RegionKey::all);
+            self.activity_log.begin().mark_keys(everything)?;
+        }
+        Exclude::new(&removed).map_err(io::Error::other)
+    }
+
+    /// Preserves the local files that only `removed` excluded, then records the current patterns.
+    /// Must be called before anything is applied.
+    pub(super) fn preserve_newly_included(
+        &self,
+        removed: &Exclude,
+        exclude: &Exclude,
+    ) -> Result<(), String> {
+        if !removed.is_empty() {
+            let reason = "these local files are no longer excluded from replication";
+            self.preserve_selected(exclude, reason, |path, _| removed.covers_path(path))?;
+        }
+        exclusions::record(&self.meta_dir, exclude.patterns());
+        Ok(())
+    }
+
+    fn preserve_selected(
+        &self,
+        exclude: &Exclude,
+        reason: &str,
+        is_selected: impl Fn(&Path, &Stat) -> bool,
+    ) -> Result<(), String> {
+        self.attempt_copy(|| {
+            let copy = conflict_copy::preserve_selected(
+                &self.root,
+                &self.meta_dir,
+                exclude,
+                reason,
+                is_selected,
+            )?;
+            if let Some(copy) = copy {
+                tracing::warn!(
+                    id = copy.id,
+                    files = copy.files,
+                    reason,
+                    "made a conflict copy; see `understudy kept`"
+                );
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,59 @@
+//! The excluded names of files that have been seen in this run.
+//!
+//! A file that loses one of its names remains replicated if any other name is not excluded. The
+//! file system cannot list the names of a file, so they are tracked here.
+
+use crate::id::ObjectId;
+use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
+use std::ffi::{OsStr, OsString};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+/// Maps each object to its known excluded names, as (directory, name) pairs.
+#[derive(Default)]
+pub struct ExcludedNames {
+    names: Mutex<FxHashMap<u64, Vec<(ObjectId, OsString)>>>,
+    crossings: AtomicU64,
+}
+
+impl ExcludedNames {
+    /// Records that some object is gaining a name that is not excluded. This invalidates concurrent
+    /// checks of its names.
+    pub fn record_crossing(&self) {
+        self.crossings.fetch_add(1, SeqCst);
+    }
+
+    /// Returns the number of crossings recorded so far.
+    pub fn crossing_count(&self) -> u64 {
+        self.crossings.load(SeqCst)
+    }
+
+    /// Records an excluded name of the object.
+    pub fn insert(&self, id: ObjectId, dir: ObjectId, name: &OsStr) {
+        let mut names = self.names.lock();
+        let names = names.entry(id.0).or_default();
+        if !names
+            .iter()
+            .any(|(parent, known)| *parent == dir && known == name)
+        {
+            names.push((dir, name.to_owned()));
+        }
+    }
+
+    /// Removes an excluded name of the object.
+    pub fn remove(&self, id: ObjectId, dir: ObjectId, name: &OsStr) {
+        let mut names = self.names.lock();
+        let Some(remaining) = names.get_mut(&id.0) else {
+            return;
+        };
+        remaining.retain(|(parent, known)| *parent != dir || known != name);
+        if remaining.is_empty() {
+            names.remove(&id.0);
+        }
+    }
+
+    /// Returns the known excluded names of the object.
+    pub fn names_of(&self, id: ObjectId) -> Vec<(ObjectId, OsString)> {
+        self.names.lock().get(&id.0).cloned().unwrap_or_default()
+    }
+}

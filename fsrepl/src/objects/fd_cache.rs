@@ -1,0 +1,398 @@
+//! The cache of open file descriptors.
+//!
+//! Each object has one descriptor, however often applications open it, and the total number is
+//! bounded. Orphans (objects without a name) are pinned and never evicted, because only an open
+//! descriptor keeps them alive.
+
+use super::Kind;
+use crate::id::ObjectId;
+use crate::limits::{OPEN_OBJECTS, ORPHAN_FORGET_DELAY};
+use crate::sys::{self, Sys};
+use parking_lot::{Mutex, RwLock};
+use rustc_hash::FxHashMap;
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::io::Errno;
+use std::collections::VecDeque;
+use std::ffi::OsString;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+const SHARDS: usize = 64;
+
+/// A directory entry as returned by getdents(2).
+#[derive(Clone, Debug)]
+pub struct DirEntry {
+    pub name: OsString,
+    /// The inode number on the backing file system.
+    pub inode: u64,
+    /// The directory offset of the next entry.
+    pub next_offset: u64,
+}
+
+/// An object with an open descriptor.
+pub struct OpenObject {
+    /// The object's ID.
+    pub id: ObjectId,
+    /// The file type.
+    pub kind: Kind,
+    fd: OwnedFd,
+    writable: Result<(), Errno>,
+    recently_used: AtomicBool,
+    append_only: bool,
+    known_no_set_id: AtomicBool,
+    /// Serialises directory reads, which share the position of the descriptor.
+    pub position: Mutex<DirCursor>,
+}
+
+/// The position of a directory's shared descriptor, and the entries that were read but did not fit
+/// into the last reply.
+#[derive(Default)]
+pub struct DirCursor {
+    position: Option<u64>,
+    buffered_from: u64,
+    buffered: VecDeque<DirEntry>,
+}
+
+impl DirCursor {
+    /// Removes and returns the buffered entries if they follow `offset`.
+    pub fn take_buffered(&mut self, offset: u64) -> Option<VecDeque<DirEntry>> {
+        (!self.buffered.is_empty() && self.buffered_from == offset && offset != 0)
+            .then(|| std::mem::take(&mut self.buffered))
+    }
+
+    /// Returns the descriptor's position, or `None` if it is unknown.
+    pub fn position(&self) -> Option<u64> {
+        self.position
+    }
+
+    /// Records that the descriptor is positioned at `offset`.
+    pub fn set_position(&mut self, offset: u64) {
+        self.position = Some(offset);
+    }
+
+    /// Buffers entries that did not fit into a reply. They follow `offset`.
+    pub fn buffer_entries(&mut self, offset: u64, buffered: VecDeque<DirEntry>) {
+        (self.buffered_from, self.buffered) = (offset, buffered);
+    }
+
+    /// Marks the position as unknown.
+    pub fn invalidate_position(&mut self) {
+        self.position = None;
+    }
+
+    /// Discards the buffered entries and marks the position as unknown.
+    pub fn clear(&mut self) {
+        self.position = None;
+        self.buffered.clear();
+    }
+}
+
+impl OpenObject {
+    pub(super) fn new(
+        id: ObjectId,
+        kind: Kind,
+        fd: OwnedFd,
+        writable: Result<(), Errno>,
+    ) -> OpenObject {
+        OpenObject {
+            id,
+            kind,
+            fd,
+            writable,
+            recently_used: AtomicBool::new(true),
+            append_only: false,
+            known_no_set_id: AtomicBool::new(false),
+            position: Mutex::default(),
+        }
+    }
+
+    /// Marks the inode as append-only.
+    pub(super) fn into_append_only(mut self) -> OpenObject {
+        self.append_only = true;
+        self
+    }
+
+    /// Returns true if the inode is append-only. Its descriptor then writes at the end, regardless
+    /// of the offset.
+    pub fn append_only(&self) -> bool {
+        self.append_only
+    }
+
+    /// Returns true if the file has set-ID bits, which a write by most callers clears.
+    ///
+    /// A negative result is cached. The caller must hold the object's lock, and code that changes
+    /// the mode must call [`OpenObject::invalidate_mode`].
+    pub fn has_set_id(&self) -> bool {
+        if self.known_no_set_id.load(Ordering::Relaxed) {
+            return false;
+        }
+        let has = rustix::fs::fstat(&self.fd).map_or(true, |stat| stat.st_mode & 0o6000 != 0);
+        self.known_no_set_id.store(!has, Ordering::Relaxed);
+        has
+    }
+
+    /// Invalidates the cached result of `has_set_id`. Call it before changing the mode.
+    pub fn invalidate_mode(&self) {
+        self.known_no_set_id.store(false, Ordering::Relaxed);
+    }
+
+    /// Discards buffered directory entries after the directory has changed.
+    pub fn invalidate_entries(&self) {
+        self.position.lock().clear();
+    }
+
+    /// Returns true if fsync(2) works on the descriptor. It does not on an `O_PATH` descriptor.
+    pub fn is_flushable(&self) -> bool {
+        self.writable != Err(Errno::BADF)
+    }
+
+    /// Returns the descriptor if it is writable, and otherwise the reason (such as `EPERM` or
+    /// `EROFS`).
+    pub fn writable_fd(&self) -> Sys<BorrowedFd<'_>> {
+        self.writable.map(|()| self.fd.as_fd())
+    }
+}
+
+impl AsFd for OpenObject {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
+#[derive(Default)]
+struct Orphans {
+    pinned: FxHashMap<u64, Arc<OpenObject>>,
+}
+
+type DescriptorShard = RwLock<FxHashMap<u64, Arc<OpenObject>>>;
+
+pub(super) struct DescriptorCache {
+    shards: Box<[DescriptorShard]>,
+    count: AtomicUsize,
+    /// The maximum number of cached descriptors, at most half of `RLIMIT_NOFILE`. The rest is left
+    /// for operations in progress and for orphans.
+    limit: usize,
+    /// The eviction queue, oldest first. Stale entries are skipped. The references are weak, so
+    /// only the map and current users keep a descriptor open.
+    eviction_queue: Mutex<VecDeque<Weak<OpenObject>>>,
+    orphans: RwLock<Orphans>,
+    has_orphans: AtomicBool,
+    pinned: AtomicUsize,
+    /// The number of orphans whose descriptors are being closed.
+    closing: AtomicUsize,
+    /// The time at which the last orphan was added, in milliseconds since `start`.
+    last_orphan_ms: AtomicU64,
+    start: Instant,
+}
+
+impl Default for DescriptorCache {
+    fn default() -> Self {
+        DescriptorCache {
+            shards: (0..SHARDS).map(|_| RwLock::default()).collect(),
+            count: AtomicUsize::new(0),
+            limit: open_file_limit()
+                .map_or(OPEN_OBJECTS, |max_files| OPEN_OBJECTS.min(max_files / 2)),
+            eviction_queue: Mutex::default(),
+            orphans: RwLock::default(),
+            has_orphans: AtomicBool::new(false),
+            pinned: AtomicUsize::new(0),
+            closing: AtomicUsize::new(0),
+            last_orphan_ms: AtomicU64::new(0),
+            start: Instant::now(),
+        }
+    }
+}
+
+/// Returns this process's limit on open files, or `None` if it is unlimited.
+fn open_file_limit() -> Option<usize> {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile)
+        .current
+        .and_then(|max_files| usize::try_from(max_files).ok())
+}
+
+impl DescriptorCache {
+    fn shard(&self, id: ObjectId) -> &DescriptorShard {
+        &self.shards[id.0 as usize % SHARDS]
+    }
+
+    pub(super) fn get(&self, id: ObjectId) -> Option<Arc<OpenObject>> {
+        if let Some(object) = self.shard(id).read().get(&id.0) {
+            object.recently_used.store(true, Ordering::Relaxed);
+            return Some(object.clone());
+        }
+        if !self.has_orphans.load(Ordering::Acquire) {
+            return None;
+        }
+        self.orphans.read().pinned.get(&id.0).cloned()
+    }
+
+    /// Inserts `object` unless another thread has already done so, and returns the cached one.
+    /// Returns `None` if `is_current` reports that the descriptor is stale. `is_current` runs under
+    /// the shard lock, which excludes concurrent removal.
+    pub(super) fn insert(
+        &self,
+        object: OpenObject,
+        is_current: impl FnOnce() -> bool,
+    ) -> Option<Arc<OpenObject>> {
+        let object = Arc::new(object);
+        {
+            let mut shard = self.shard(object.id).write();
+            if let Some(existing) = shard.get(&object.id.0) {
+                return Some(existing.clone());
+            }
+            if !is_current() {
+                return None;
+            }
+            shard.insert(object.id.0, object.clone());
+        }
+        let mut eviction_queue = self.eviction_queue.lock();
+        eviction_queue.push_back(Arc::downgrade(&object));
+        self.count.fetch_add(1, Ordering::Relaxed);
+        self.enforce_limit(&mut eviction_queue);
+        if eviction_queue.len() > 2 * self.limit {
+            eviction_queue.retain(|object| object.strong_count() > 0);
+        }
+        Some(object)
+    }
+
+    /// Keeps the number of descriptors within the limit. It runs for each new descriptor, so two
+    /// evictions per call are enough.
+    fn enforce_limit(&self, eviction_queue: &mut VecDeque<Weak<OpenObject>>) {
+        for _ in 0..2 {
+            if self.count.load(Ordering::Relaxed) + self.pinned.load(Ordering::Relaxed) > self.limit
+            {
+                self.evict(eviction_queue);
+            }
+        }
+    }
+
+    /// Evicts one descriptor with the second-chance algorithm: the oldest that has not been used
+    /// since it was last skipped.
+    fn evict(&self, eviction_queue: &mut VecDeque<Weak<OpenObject>>) {
+        for _ in 0..2 * eviction_queue.len() {
+            let Some(oldest) = eviction_queue.pop_front() else {
+                return;
+            };
+            let Some(object) = oldest.upgrade() else {
+                continue;
+            };
+            if object.recently_used.swap(false, Ordering::Relaxed) && eviction_queue.len() > 1 {
+                eviction_queue.push_back(oldest);
+                continue;
+            }
+            let mut shard = self.shard(object.id).write();
+            if shard
+                .get(&object.id.0)
+                .is_some_and(|cached| Arc::ptr_eq(cached, &object))
+            {
+                shard.remove(&object.id.0);
+                self.count.fetch_sub(1, Ordering::Relaxed);
+                return;
+            }
+        }
+    }
+
+    /// Removes an object from the map and returns it.
+    fn take(&self, id: ObjectId) -> Option<Arc<OpenObject>> {
+        let object = self.shard(id).write().remove(&id.0)?;
+        self.count.fetch_sub(1, Ordering::Relaxed);
+        Some(object)
+    }
+
+    /// Closes all cached descriptors except those of orphans.
+    pub(super) fn clear(&self) {
+        let mut eviction_queue = self.eviction_queue.lock();
+        for shard in &self.shards {
+            let closed = std::mem::take(&mut *shard.write());
+            self.count.fetch_sub(closed.len(), Ordering::Relaxed);
+        }
+        eviction_queue.clear();
+    }
+
+    pub(super) fn remove(&self, id: ObjectId) {
+        self.take(id);
+    }
+
+    /// Pins an object that is losing its last name. A cached descriptor is reused. Otherwise `pin`
+    /// is kept and the object is opened on demand ([`DescriptorCache::open_orphan`]), because most
+    /// orphans are released immediately.
+    pub(super) fn pin_orphan(&self, id: ObjectId, pin: OwnedFd, kind: Kind) {
+        let object = self
+            .take(id)
+            .unwrap_or_else(|| Arc::new(OpenObject::new(id, kind, pin, Err(Errno::BADF))));
+        self.last_orphan_ms
+            .store(self.start.elapsed().as_millis() as u64, Ordering::Relaxed);
+        {
+            // Set the flag under the lock, because `forget_orphan` clears it under the same lock.
+            let mut orphans = self.orphans.write();
+            self.has_orphans.store(true, Ordering::Release);
+            if orphans.pinned.insert(id.0, object).is_none() {
+                self.pinned.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        self.enforce_limit(&mut self.eviction_queue.lock());
+    }
+
+    /// Returns true if orphans hold at least half of the descriptor limit.
+    pub(super) fn has_many_orphans(&self) -> bool {
+        self.pinned.load(Ordering::Relaxed) >= self.limit / 2
+    }
+
+    /// Returns true if an orphan is being closed or is likely to be closed soon, which frees its
+    /// space. The kernel sends FORGET shortly after an unlink if no process has the file open.
+    pub(super) fn may_free_space_soon(&self) -> bool {
+        let age = (self.start.elapsed().as_millis() as u64)
+            .saturating_sub(self.last_orphan_ms.load(Ordering::Relaxed));
+        self.closing.load(Ordering::Acquire) > 0
+            || self.has_orphans.load(Ordering::Acquire)
+                && u128::from(age) < ORPHAN_FORGET_DELAY.as_millis()
+    }
+
+    /// Opens a pinned orphan for I/O. This applies only to files and directories, because opening a
+    /// FIFO would block and opening a device has side effects.
+    pub(super) fn open_orphan(&self, pinned: Arc<OpenObject>) -> Sys<Arc<OpenObject>> {
+        let flags = match pinned.kind {
+            Kind::File => libc::O_RDWR | libc::O_NONBLOCK,
+            Kind::Directory => libc::O_RDONLY | libc::O_DIRECTORY,
+            _ => return Ok(pinned),
+        };
+        let mut orphans = self.orphans.write();
+        let Some(slot) = orphans.pinned.get_mut(&pinned.id.0) else {
+            return Err(Errno::STALE);
+        };
+        if !slot.is_flushable() {
+            *slot = Arc::new(OpenObject::new(
+                pinned.id,
+                pinned.kind,
+                sys::reopen(pinned.as_fd(), flags)?,
+                Ok(()),
+            ));
+        }
+        Ok(slot.clone())
+    }
+
+    pub(super) fn is_orphan(&self, id: ObjectId) -> bool {
+        self.has_orphans.load(Ordering::Acquire) && self.orphans.read().pinned.contains_key(&id.0)
+    }
+
+    pub(super) fn forget_orphan(&self, id: ObjectId) -> bool {
+        if !self.has_orphans.load(Ordering::Acquire) {
+            return false;
+        }
+        self.closing.fetch_add(1, Ordering::AcqRel);
+        let mut orphans = self.orphans.write();
+        let removed = orphans.pinned.remove(&id.0);
+        self.pinned
+            .fetch_sub(usize::from(removed.is_some()), Ordering::Relaxed);
+        if orphans.pinned.is_empty() {
+            self.has_orphans.store(false, Ordering::Release);
+            orphans.pinned.shrink_to(64);
+        }
+        drop(orphans);
+        let was_pinned = removed.is_some();
+        drop(removed);
+        self.closing.fetch_sub(1, Ordering::AcqRel);
+        was_pinned
+    }
+}

@@ -1,0 +1,88 @@
+//! Handles a full disk during a resync.
+//!
+//! The files that fill the disk may have been deleted on the primary, in a directory whose entries
+//! have not arrived yet. A session that closed at the first `ENOSPC` would never get that far. The
+//! error is therefore deferred until the names phase is complete. Until then, the secondary applies
+//! nothing and only parks surplus entries. The primary keeps its dirty regions, as after any
+//! interrupted resync.
+
+use super::{ResyncTarget, decode_body, is_tree_mismatch};
+use crate::apply::remote::{ApplyError, Incoming, with_context};
+use crate::objects::{Objects, credentials};
+use crate::op::{self, SyncNames, kind};
+use rustix::io::Errno;
+
+impl ResyncTarget {
+    /// Runs `apply_op`, which applies `op`, unless an earlier operation has run out of space.
+    pub(super) fn defer_no_space_error(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+        apply_op: impl FnOnce(&mut ResyncTarget) -> Result<(), ApplyError>,
+    ) -> Result<(), ApplyError> {
+        if self.out_of_space.is_none() {
+            match apply_op(self) {
+                Err(ApplyError::System {
+                    operation,
+                    err: err @ (Errno::NOSPC | Errno::DQUOT),
+                }) => self.out_of_space = Some((operation, err)),
+                other => return other,
+            }
+        }
+        if self.names_complete {
+            return self.check_deferred_error();
+        }
+        if op.kind != kind::SYNC_NAMES {
+            return Ok(());
+        }
+        match self.park_surplus(objects, op) {
+            // The directory is missing, possibly because there was no space to create it.
+            Err(error) if is_tree_mismatch(&error) => {
+                self.unlisted.clear();
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    /// Returns the deferred out-of-space error, if any. After such an error, no data may be
+    /// recorded as present.
+    pub fn check_deferred_error(&self) -> Result<(), ApplyError> {
+        self.out_of_space.map_or(Ok(()), |(operation, err)| {
+            Err(ApplyError::System { operation, err })
+        })
+    }
+
+    /// Processes one part of a directory by parking its surplus entries, without creating anything.
+    fn park_surplus(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+        credentials::as_root();
+        let part: SyncNames = decode_body(op.body)?;
+        let dir = with_context("resync", objects.get_or_open(op.object))?;
+        if op.flags & op::FIRST != 0 {
+            self.begin_directory(objects, op.object, &dir)?;
+        }
+        for (_, create) in &part.entries {
+            self.unlisted.remove(&create.name[..]);
+        }
+        if op.flags & op::MORE == 0 {
+            self.park_unlisted(objects, &dir)?;
+            dir.invalidate_entries();
+        }
+        Ok(())
+    }
+
+    /// Frees space by purging the parked objects early and abandoning the pre-resync snapshot.
+    ///
+    /// A purged object that turns out to be needed is recreated and sent like any other missing
+    /// object.
+    pub fn reclaim_space(&mut self, objects: &Objects) -> Result<(), ApplyError> {
+        with_context(
+            "pre-resync snapshot",
+            objects
+                .snapshot_writer()
+                .map_or(Ok(()), |snapshot| snapshot.abandon_to_free_space()),
+        )?;
+        self.purge(objects)?;
+        with_context("purge", std::mem::take(&mut self.purger).wait())
+    }
+}

@@ -1,0 +1,634 @@
+//! Hand-written resync scenarios, each covering one behaviour.
+
+use super::pair::{Pair, SessionStats};
+use super::workload::{
+    DEFAULT_ACL, NO_CHANGES, acl, create, create_object, fallocate, find, link, mkdir, put_file,
+    remove, rename, set_flags, setattr, write, xattr,
+};
+use crate::apply::SetAttrRequest;
+use crate::op::kind;
+use crate::resync::Plan;
+use crate::resync::source::ResyncError;
+use std::cell::Cell;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+const SLOTS: usize = 1024;
+
+fn run_idle_session(pair: &mut Pair, plan: Plan) -> SessionStats {
+    let stats = pair.run_session(plan, &|| (), None).unwrap();
+    assert_eq!(stats.mismatches, 0);
+    pair.disconnect_replicas();
+    stats
+}
+
+/// Returns two equal replicas that have just been disconnected.
+fn disconnected_pair(prepare: impl FnOnce(&Pair)) -> Pair {
+    let mut pair = Pair::new(SLOTS);
+    prepare(&pair);
+    run_idle_session(&mut pair, Plan::everything());
+    pair.assert_equal("after the first session");
+    pair
+}
+
+/// Runs an incremental resync and asserts that the trees are equal.
+fn resync_and_compare(pair: &mut Pair) -> SessionStats {
+    let plan = pair.plan();
+    assert!(!plan.dirty.is_everything());
+    let stats = run_idle_session(pair, plan);
+    pair.assert_equal("after the second session");
+    stats
+}
+
+#[test]
+fn rename_resends_no_content_or_entries() {
+    let mut pair = disconnected_pair(|pair| {
+        let v = &pair.primary;
+        ["from", "to", "from/many", "a"]
+            .iter()
+            .for_each(|dir| mkdir(v, dir).unwrap());
+        (0..600).for_each(|n| put_file(v, &format!("from/many/file {n}"), b"something").unwrap());
+        put_file(v, "from/large", &vec![7; 20 << 20]).unwrap();
+    });
+    rename(&pair.primary, "from/many", "to/many", 0).unwrap();
+    rename(&pair.primary, "from/large", "to/large", 0).unwrap();
+    let stats = resync_and_compare(&mut pair);
+    assert!(stats.content == 0 && stats.sent < 4096, "{stats:?}");
+}
+
+/// Nothing is sent before the first query, so it must not wait for any operation.
+#[test]
+fn session_without_dirty_directories_queries_immediately() {
+    let mut pair = disconnected_pair(|pair| put_file(&pair.primary, "slot", b"before").unwrap());
+    write(&pair.primary, "slot", 0, b"behind").unwrap();
+    let stats = resync_and_compare(&mut pair);
+    assert!(
+        !stats.kinds.contains_key(&kind::SYNC_NAMES) && stats.queries > 0,
+        "{stats:?}"
+    );
+}
+
+#[test]
+fn in_place_changes_are_sent_as_blocks() {
+    let mut pair = disconnected_pair(|pair| {
+        put_file(&pair.primary, "large", &vec![7; 24 << 20]).unwrap();
+        put_file(&pair.primary, "other", &vec![8; 1 << 20]).unwrap();
+    });
+    for at in [0, 100_000, 9 << 20, (9 << 20) + 70_000, (24 << 20) - 3] {
+        write(&pair.primary, "large", at, b"new").unwrap();
+    }
+    let stats = resync_and_compare(&mut pair);
+    assert_eq!(stats.content, 5 * 4096, "{stats:?}");
+    // Appended data is sent too.
+    write(&pair.primary, "large", 24 << 20, &[9; 5000]).unwrap();
+    let stats = resync_and_compare(&mut pair);
+    assert_eq!(stats.content, 5000, "{stats:?}");
+}
+
+#[test]
+fn resync_cost_is_independent_of_tree_size() {
+    let stats = [100, 2000].map(|files| {
+        let mut pair = disconnected_pair(|pair| {
+            (0..files / 50).for_each(|dir| mkdir(&pair.primary, &format!("dir {dir}")).unwrap());
+            (0..files).for_each(|n| {
+                put_file(
+                    &pair.primary,
+                    &format!("dir {}/file {n}", n / 50),
+                    &[1; 3000],
+                )
+                .unwrap()
+            });
+        });
+        write(&pair.primary, "dir 1/file 60", 100, b"new").unwrap();
+        put_file(&pair.primary, "dir 0/born", b"new").unwrap();
+        resync_and_compare(&mut pair)
+    });
+    assert_eq!(stats[0].kinds, stats[1].kinds);
+    assert_eq!(stats[0].queries, stats[1].queries);
+    // Larger IDs take a few more bytes to encode.
+    assert!(stats[0].sent.abs_diff(stats[1].sent) < 64, "{stats:?}");
+}
+
+#[test]
+fn swapped_and_cyclic_renames_are_resynced() {
+    let mut pair = disconnected_pair(|pair| {
+        let v = &pair.primary;
+        for dir in ["a", "b", "c", "a/in a", "b/in b", "c/in c"] {
+            mkdir(v, dir).unwrap();
+        }
+        put_file(v, "a/one", b"one").unwrap();
+        put_file(v, "a/two", b"two").unwrap();
+        put_file(v, "becomes a directory", b"").unwrap();
+        mkdir(v, "becomes a file").unwrap();
+        put_file(v, "becomes a file/gone", b"").unwrap();
+        put_file(v, "shared", b"shared").unwrap();
+        link(v, "shared", "a/shared").unwrap();
+    });
+    let v = pair.primary.clone();
+    rename(&v, "a/one", "a/two", libc::RENAME_EXCHANGE).unwrap();
+    // Rotate a → b → c → a, then nest the directories in one another.
+    rename(&v, "a", "x", 0).unwrap();
+    rename(&v, "c", "a", 0).unwrap();
+    rename(&v, "b", "c", 0).unwrap();
+    rename(&v, "x", "c/in b/b", 0).unwrap();
+    rename(&v, "a", "c/in b/b/in a/a", 0).unwrap();
+    remove(&v, "becomes a directory").unwrap();
+    mkdir(&v, "becomes a directory").unwrap();
+    put_file(&v, "becomes a directory/new", b"new").unwrap();
+    remove(&v, "becomes a file/gone").unwrap();
+    remove(&v, "becomes a file").unwrap();
+    create_object(&v, "becomes a file", libc::S_IFIFO | 0o600, None).unwrap();
+    remove(&v, "shared").unwrap();
+    link(&v, "c/in b/b/shared", "becomes a directory/shared").unwrap();
+    link(&v, "becomes a directory/new", "new").unwrap();
+    drop(v);
+    let stats = resync_and_compare(&mut pair);
+    assert_eq!(stats.content, 3, "only new content is sent: {stats:?}");
+}
+
+#[test]
+fn inverted_directory_nesting_is_resynced() {
+    // Each directory must leave its ancestor before it can become that ancestor's parent.
+    let mut pair = disconnected_pair(|pair| {
+        ["a", "a/b", "a/b/c"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
+        put_file(&pair.primary, "a/b/c/file", b"file").unwrap();
+    });
+    rename(&pair.primary, "a/b/c", "c", 0).unwrap();
+    rename(&pair.primary, "a/b", "c/b", 0).unwrap();
+    rename(&pair.primary, "a", "c/b/a", 0).unwrap();
+    assert_eq!(resync_and_compare(&mut pair).content, 0);
+}
+
+#[test]
+fn live_move_into_stale_descendant_succeeds() {
+    // Y is in sync, and so is the root that X leaves. On the secondary, however, Y is still inside
+    // X.
+    let mut pair = disconnected_pair(|pair| {
+        ["first", "x", "x/y", "z"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
+    });
+    rename(&pair.primary, "x/y", "z/y", 0).unwrap();
+    create(&pair.primary, "first/file").unwrap();
+    let (plan, volume, moved) = (pair.plan(), pair.primary.clone(), Cell::new(false));
+    let between = || {
+        if !moved.replace(true) {
+            rename(&volume, "x", "z/y/x", 0).unwrap();
+        }
+    };
+    let stats = pair.run_session(plan, &between, None).unwrap();
+    pair.disconnect_replicas();
+    assert!(
+        moved.get() && stats.mismatches == 0 && stats.kinds.contains_key(&kind::RENAME),
+        "{stats:?}"
+    );
+    pair.assert_equal("after the session");
+}
+
+/// Returns a pair whose secondary has lost a directory that the plan considers in sync.
+fn pair_with_lost_directory() -> Pair {
+    let pair = disconnected_pair(|pair| {
+        ["known", "known/below", "known/below/deep"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
+        for name in ["known/a", "known/below/b", "known/below/deep/c"] {
+            put_file(&pair.primary, name, &[3; 10_000]).unwrap();
+        }
+        put_file(&pair.primary, "file", b"file").unwrap();
+    });
+    fs::remove_dir_all(pair.secondary_root.join("known")).unwrap();
+    create(&pair.primary, "new").unwrap();
+    pair
+}
+
+#[test]
+fn recreated_objects_are_sent_in_full() {
+    let mut pair = pair_with_lost_directory();
+    let stats = resync_and_compare(&mut pair);
+    assert_eq!(stats.content, 30_000, "{stats:?}");
+}
+
+#[test]
+fn operations_on_recreated_objects_keep_the_session() {
+    let mut pair = pair_with_lost_directory();
+    let (plan, volume, step) = (pair.plan(), pair.primary.clone(), Cell::new(0));
+    let between = || {
+        step.set(step.get() + 1);
+        if step.get() == 1 {
+            remove(&volume, "known/a").unwrap();
+            rename(&volume, "known/below/b", "b", 0).unwrap();
+            write(&volume, "known/below/deep/c", 5000, b"live").unwrap();
+            xattr(&volume, "known/below", "user.one", Some(b"live")).unwrap();
+            put_file(&volume, "known/below/new", b"live").unwrap();
+            link(&volume, "known/below/deep/c", "known/c").unwrap();
+        }
+    };
+    let stats = pair.run_session(plan, &between, None).unwrap();
+    pair.disconnect_replicas();
+    assert!(step.get() > 0 && stats.mismatches > 0, "{stats:?}");
+    pair.assert_equal("after the session");
+}
+
+#[test]
+fn recreated_objects_stay_dirty_after_interruption() {
+    for cut in 2..12 {
+        let mut pair = pair_with_lost_directory();
+        let plan = pair.plan();
+        let outcome = pair.run_session(plan, &|| (), Some(cut));
+        assert!(
+            matches!(outcome, Err(ResyncError::Connection | ResyncError::Bulk(_))),
+            "{cut}"
+        );
+        resync_and_compare(&mut pair);
+    }
+}
+
+#[test]
+fn changes_on_the_secondary_are_reverted() {
+    let mut pair = disconnected_pair(|pair| {
+        ["a", "b", "a/inner"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
+        put_file(&pair.primary, "a/file", &[1; 50_000]).unwrap();
+        put_file(&pair.primary, "a/inner/moved", &[2; 50_000]).unwrap();
+        put_file(&pair.primary, "b/removed", &[3; 50_000]).unwrap();
+    });
+    let there = pair.secondary.clone();
+    mkdir(&there, "a/surplus").unwrap();
+    put_file(&there, "a/surplus/file", b"surplus").unwrap();
+    rename(&there, "a/inner/moved", "a/surplus/moved", 0).unwrap();
+    rename(&there, "a/inner", "a/surplus/inner", 0).unwrap();
+    remove(&there, "b/removed").unwrap();
+    write(&there, "a/file", 20_000, b"surplus").unwrap();
+    setattr(
+        &there,
+        "a/file",
+        SetAttrRequest {
+            size: Some(30_000),
+            ..NO_CHANGES
+        },
+    )
+    .unwrap();
+    drop(there);
+    pair.forget_secondary_ids();
+    let stats = resync_and_compare(&mut pair);
+    // One 4 KiB block, the tail of the file, and the removed file.
+    assert_eq!(
+        stats.content,
+        4096 + (50_000 - 30_000 / 4096 * 4096) + 50_000,
+        "{stats:?}"
+    );
+}
+
+#[test]
+fn untracked_change_needs_a_full_comparison() {
+    let mut pair = disconnected_pair(|pair| {
+        put_file(&pair.primary, "file", &[1; 10_000]).unwrap();
+        put_file(&pair.primary, "other", b"other").unwrap();
+    });
+    let path = pair.primary_root.join("file");
+    let before = fs::metadata(&path).unwrap().modified().unwrap();
+    fs::write(&path, [2; 10_000]).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(&path)
+        .unwrap()
+        .set_modified(before)
+        .unwrap();
+    create(&pair.primary, "new").unwrap();
+    let plan = pair.plan();
+    run_idle_session(&mut pair, plan);
+    assert_eq!(pair.differences().len(), 1, "{:?}", pair.differences());
+    // Size and modification time are equal, so only a content comparison finds the change.
+    let mut plan = Plan::everything();
+    plan.hash = false;
+    assert_eq!(run_idle_session(&mut pair, plan).content, 0);
+    assert_eq!(pair.differences().len(), 1);
+    assert_eq!(
+        run_idle_session(&mut pair, Plan::everything()).content,
+        10_000
+    );
+    pair.assert_equal("after a full comparison");
+}
+
+#[test]
+fn resync_preserves_holes() {
+    let sparse = 64 << 20;
+    let mut pair = disconnected_pair(|pair| {
+        create(&pair.primary, "sparse").unwrap();
+        setattr(
+            &pair.primary,
+            "sparse",
+            SetAttrRequest {
+                size: Some(sparse),
+                ..NO_CHANGES
+            },
+        )
+        .unwrap();
+        write(&pair.primary, "sparse", 30 << 20, &[1; 100_000]).unwrap();
+        put_file(&pair.primary, "dense", &vec![5; 3 << 20]).unwrap();
+    });
+    let same = |pair: &Pair| {
+        for name in ["sparse", "dense"] {
+            let blocks = [&pair.primary_root, &pair.secondary_root]
+                .map(|root| fs::metadata(root.join(name)).unwrap().blocks());
+            assert_eq!(blocks[0], blocks[1], "{name}");
+        }
+    };
+    pair.assert_equal("first");
+    same(&pair);
+    fallocate(
+        &pair.primary,
+        "dense",
+        libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+        1 << 20,
+        1 << 20,
+    )
+    .unwrap();
+    write(&pair.primary, "sparse", 50 << 20, b"here").unwrap();
+    let stats = resync_and_compare(&mut pair);
+    assert!(stats.content <= 4096, "{stats:?}");
+    same(&pair);
+}
+
+/// After a long run of differing blocks, data is sent without comparison. Equal blocks and holes in
+/// that range must still come out right.
+#[test]
+fn mostly_changed_file_needs_few_queries() {
+    const MIB: usize = 1 << 20;
+    let (size, changed) = (160 * MIB, 120 * MIB);
+    let mut pair = disconnected_pair(|pair| {
+        create(&pair.primary, "dense").unwrap();
+        (0..size / MIB).for_each(|number| {
+            write(&pair.primary, "dense", (number * MIB) as u64, &vec![1; MIB]).unwrap()
+        });
+    });
+    (0..changed / MIB).for_each(|number| {
+        write(&pair.primary, "dense", (number * MIB) as u64, &vec![2; MIB]).unwrap()
+    });
+    let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    for at in [50, 75, 118, 140] {
+        fallocate(&pair.primary, "dense", punch, (at * MIB) as u64, MIB as u64).unwrap();
+    }
+    // Mark the rest of the file as dirty too.
+    (changed / MIB..size / MIB)
+        .step_by(4)
+        .for_each(|number| write(&pair.primary, "dense", (number * MIB) as u64, b"\x01").unwrap());
+    let stats = resync_and_compare(&mut pair);
+    assert!(stats.content <= size as u64, "{stats:?}");
+    assert!(stats.queries < 40, "{stats:?}");
+}
+
+#[test]
+fn file_immutable_only_on_secondary_is_resynced() {
+    use crate::objects::flags;
+    let mut pair = disconnected_pair(|pair| {
+        mkdir(&pair.primary, "dir").unwrap();
+        put_file(&pair.primary, "dir/file", &[1; 10_000]).unwrap();
+        put_file(&pair.primary, "dir/other", &[1; 10_000]).unwrap();
+    });
+    for name in ["dir/file", "dir/other", "dir"] {
+        let id = find(&pair.secondary, name).unwrap();
+        let live = pair.secondary.objects.get_or_open(id).unwrap();
+        let mut data = vec![0; 8];
+        data[..4].copy_from_slice(&flags::LOCKING.to_ne_bytes());
+        pair.secondary
+            .inode_flags(id, crate::sys::SET_FLAGS, data, |result| {
+                drop(result.unwrap())
+            });
+        drop(live);
+    }
+    write(&pair.primary, "dir/file", 5000, b"new").unwrap();
+    rename(&pair.primary, "dir/other", "other", 0).unwrap();
+    resync_and_compare(&mut pair);
+}
+
+/// An entry that is immutable only on the secondary, and whose attributes have not been sent, must
+/// still be removed. Otherwise its replacement and everything below it would be missing.
+#[test]
+fn live_unlink_removes_entry_immutable_on_secondary() {
+    use crate::objects::flags;
+    let mut pair = disconnected_pair(|pair| {
+        ["dir", "dir/inner"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
+        put_file(&pair.primary, "dir/file", b"file").unwrap();
+        put_file(&pair.primary, "other", b"other").unwrap();
+    });
+    for plan in [None, Some(Plan::everything())] {
+        for name in ["dir/file", "dir/inner"] {
+            // Set the flags out of band, so that nothing is marked as dirty.
+            let live = pair
+                .secondary
+                .objects
+                .get_or_open(find(&pair.secondary, name).unwrap())
+                .unwrap();
+            assert!(flags::set(&live, flags::LOCKING));
+            pair.secondary.objects.close(live.id);
+        }
+        write(&pair.primary, "other", 0, b"OTHER").unwrap();
+        let (plan, volume, step) = (
+            plan.unwrap_or_else(|| pair.plan()),
+            pair.primary.clone(),
+            Cell::new(0),
+        );
+        let session = |id| {
+            volume
+                .objects
+                .table
+                .with_entry(id, |entry| entry.names_epoch)
+        };
+        let dir = find(&volume, "dir").unwrap();
+        let between = || {
+            if session(dir) == session(crate::id::ObjectId::ROOT) && step.replace(1) == 0 {
+                remove(&volume, "dir/file").unwrap();
+                remove(&volume, "dir/inner").unwrap();
+                mkdir(&volume, "dir/inner").unwrap();
+                put_file(&volume, "dir/inner/new", b"new").unwrap();
+                remove(&volume, "dir/inner/new").unwrap();
+                put_file(&volume, "dir/file", b"again").unwrap();
+            }
+        };
+        let stats = pair.run_session(plan, &between, None).unwrap();
+        pair.disconnect_replicas();
+        assert!(step.get() > 0 && stats.mismatches == 0, "{stats:?}");
+        pair.assert_equal("after the session");
+    }
+}
+
+/// Regression test from the power-cut tests: a directory's entries are in sync from the start, but
+/// its default ACL is not. Objects created in it during the resync inherit a different ACL on the
+/// secondary.
+#[test]
+fn objects_created_under_stale_default_acl_are_resynced() {
+    let mut pair = disconnected_pair(|pair| {
+        // This file is resynced first, so the directory is still stale when the application
+        // continues.
+        put_file(&pair.primary, "other", b"other").unwrap();
+        mkdir(&pair.primary, "dir").unwrap();
+        xattr(&pair.primary, "dir", DEFAULT_ACL, Some(&acl(1))).unwrap();
+    });
+    xattr(&pair.secondary, "dir", DEFAULT_ACL, Some(&acl(2))).unwrap();
+    write(&pair.primary, "other", 0, b"OTHER").unwrap();
+    let (plan, volume, step) = (pair.plan(), pair.primary.clone(), Cell::new(0));
+    let between = || {
+        if step.replace(1) == 0 {
+            mkdir(&volume, "dir/inner").unwrap();
+            put_file(&volume, "dir/inner/deep", b"deep").unwrap();
+            put_file(&volume, "dir/file", b"file").unwrap();
+        }
+    };
+    let stats = pair.run_session(plan, &between, None).unwrap();
+    pair.disconnect_replicas();
+    assert!(
+        step.get() > 0 && stats.mismatches == 0 && !stats.kinds.contains_key(&kind::SYNC_NAMES),
+        "{stats:?}"
+    );
+    pair.assert_equal("after the session");
+}
+
+/// Regression test from the power-cut tests, where this caused a full comparison.
+///
+/// A resync cleared the previous primary's dirty regions, and the new primary lost power before its
+/// first checkpoint raised the ID high-water mark. Files above the mark can be matched only by
+/// name, but their directory is not dirty and the secondary lacks their IDs.
+#[test]
+fn clean_parent_of_file_above_high_water_is_listed() {
+    let mut pair = disconnected_pair(|pair| {
+        mkdir(&pair.primary, "dir").unwrap();
+        put_file(&pair.primary, "dir/file", b"file").unwrap();
+    });
+    pair.floor = find(&pair.primary, "dir").unwrap();
+    pair.forget_secondary_ids();
+    write(&pair.primary, "dir/file", 0, b"FILE").unwrap();
+    resync_and_compare(&mut pair);
+}
+
+/// A file cannot be created in a directory that is immutable on the secondary, and is then renamed
+/// over another file. A second rename must not move the secondary's old file in its place.
+#[test]
+fn live_rename_does_not_move_a_stale_object() {
+    use crate::objects::flags::LOCKING;
+    let mut pair = disconnected_pair(|pair| {
+        put_file(&pair.primary, "other", b"other").unwrap();
+        ["from", "to"]
+            .iter()
+            .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
+        put_file(&pair.primary, "from/name", b"old").unwrap();
+    });
+    set_flags(&pair.secondary, "from", LOCKING).unwrap();
+    write(&pair.primary, "other", 0, b"OTHER").unwrap();
+    let (plan, volume, step) = (pair.plan(), pair.primary.clone(), Cell::new(0));
+    let between = || {
+        if step.replace(1) == 0 {
+            create(&volume, "from/new").unwrap();
+            rename(&volume, "from/new", "from/name", 0).unwrap();
+            rename(&volume, "from/name", "to/name", 0).unwrap();
+        }
+    };
+    pair.run_session(plan, &between, None).unwrap();
+    pair.disconnect_replicas();
+    assert!(step.get() > 0);
+    pair.assert_equal("after the session");
+}
+
+/// Regression test: a file with several links is queued once per link. Its data was shifted during
+/// the first pass, which then completed the second pass prematurely, so that a range was never
+/// sent.
+#[test]
+fn data_shifted_between_two_passes_is_sent() {
+    const BLOCK: u64 = 4096;
+    for (at, shifts) in (0..80).map(|n| (n / 2, n % 2 == 0)) {
+        let mut pair = disconnected_pair(|pair| {
+            put_file(&pair.primary, "a", &[1; 100]).unwrap();
+            write(&pair.primary, "a", 632 * BLOCK, &vec![2; 160_000]).unwrap();
+            ["b", "c"]
+                .iter()
+                .for_each(|name| link(&pair.primary, "a", name).unwrap());
+        });
+        fallocate(
+            &pair.primary,
+            "a",
+            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+            632 * BLOCK,
+            8 * BLOCK,
+        )
+        .unwrap();
+        write(&pair.primary, "a", 650 * BLOCK, &[3; 9000]).unwrap();
+        let volume = pair.primary.clone();
+        let step = Cell::new(0);
+        let between = || match step.replace(step.get() + 1) == at {
+            true if shifts => fallocate(
+                &volume,
+                "a",
+                libc::FALLOC_FL_COLLAPSE_RANGE,
+                24 * BLOCK,
+                5 * BLOCK,
+            )
+            .unwrap(),
+            true => write(&volume, "a", 645 * BLOCK, &[4; 5000]).unwrap(),
+            false => {}
+        };
+        let plan = Plan {
+            hash: true,
+            ..Plan::everything()
+        };
+        pair.run_session(plan, &between, None).unwrap();
+        pair.disconnect_replicas();
+        pair.assert_equal(&format!("changed at step {at}, shifted: {shifts}"));
+    }
+}
+
+/// Regression test: a large file is truncated at the resync's position and then grows beyond the
+/// queried range. The cursor skipped the gap, so data written into it was never sent.
+#[test]
+fn file_truncated_and_extended_during_resync_converges() {
+    const MIB: u64 = 1 << 20;
+    let mut pair = disconnected_pair(|pair| {
+        create(&pair.primary, "large").unwrap();
+        (0..24).for_each(|at| {
+            write(
+                &pair.primary,
+                "large",
+                at * MIB,
+                &vec![at as u8 + 1; MIB as usize],
+            )
+            .unwrap()
+        });
+    });
+    let (volume, step) = (pair.primary.clone(), Cell::new(0));
+    let id = find(&volume, "large").unwrap();
+    let size = |mib: u64| {
+        setattr(
+            &volume,
+            "large",
+            SetAttrRequest {
+                size: Some(mib * MIB),
+                ..NO_CHANGES
+            },
+        )
+        .unwrap()
+    };
+    let between = || match (
+        step.get(),
+        volume.cursors.get(id).unwrap_or_default().offset / MIB,
+    ) {
+        (0, 9) => {
+            size(10);
+            step.set(1);
+        }
+        (1, 10) => {
+            write(&volume, "large", 12 * MIB, b"new").unwrap();
+            size(24);
+            step.set(2);
+        }
+        _ => {}
+    };
+    pair.run_session(Plan::everything(), &between, None)
+        .unwrap();
+    pair.disconnect_replicas();
+    assert_eq!(step.get(), 2);
+    pair.assert_equal("after the session");
+}

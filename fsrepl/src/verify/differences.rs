@@ -1,0 +1,394 @@
+//! The result of a verification: a bounded list of differences, and the regions that a repair must
+//! mark dirty.
+
+use crate::activity_log::{Aspect, RegionKey};
+use crate::apply::{ReplicatedDir, read_directory};
+use crate::id::ObjectId;
+use crate::limits::{
+    ACTIVITY_LOG_EXTENT, VERIFY_LISTED, VERIFY_LISTED_BYTES, VERIFY_MARKS, VERIFY_RANGES,
+    VERIFY_SELECTION_BYTES,
+};
+use crate::objects::{Kind, credentials};
+use crate::op::{Bytes, Selection};
+use rustix::fd::{AsFd, AsRawFd};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The way in which an object differs on the secondary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DifferenceKind {
+    /// The name is missing on the secondary.
+    Missing,
+    /// The name exists only on the secondary.
+    Extra,
+    /// The name refers to a different object on the secondary.
+    Replaced,
+    /// Attributes differ.
+    Attributes,
+    /// Content differs.
+    Content,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Difference {
+    /// The path from the root of the replicated directory. Invalid UTF-8 is replaced.
+    pub path: String,
+    /// The kind of difference.
+    pub kind: DifferenceKind,
+    /// For `Attributes`, the names of the attributes that differ.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "what")]
+    pub attributes: Vec<String>,
+    /// For `Content`, the offset and length of each differing range, at 4 KiB granularity. Only the
+    /// first ranges are listed if there are many.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ranges: Vec<(u64, u64)>,
+}
+
+impl Difference {
+    /// Creates a difference without attributes or ranges, as used for a name.
+    pub fn new(path: &str, kind: DifferenceKind) -> Difference {
+        Difference {
+            path: path.to_owned(),
+            kind,
+            attributes: Vec::new(),
+            ranges: Vec::new(),
+        }
+    }
+}
+
+/// One of the two replicas, identified by its current role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Side {
+    /// The replica that the application uses.
+    Primary,
+    /// The replica that receives its changes.
+    Secondary,
+}
+
+impl std::fmt::Display for Side {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Side::Primary => "primary",
+            Side::Secondary => "secondary",
+        })
+    }
+}
+
+/// A [`Selection`] that always fits into one request.
+#[derive(Debug, Default)]
+struct BoundedSelection {
+    selection: Selection,
+    /// An upper bound of the encoded size.
+    bytes: usize,
+}
+
+impl BoundedSelection {
+    /// An upper bound of the encoded size of an ID, with the framing of its list entry.
+    const ENTRY_BYTES: usize = 13;
+
+    fn add_object(&mut self, id: ObjectId) {
+        if !self.selection.objects.contains(&id) && self.reserve(Self::ENTRY_BYTES) {
+            self.selection.objects.insert(id);
+        }
+    }
+
+    fn add_name(&mut self, dir: ObjectId, name: &[u8]) {
+        if self.reserve(Self::ENTRY_BYTES + name.len()) {
+            self.selection.names.push((dir, Bytes::from(name)));
+        }
+    }
+
+    /// Returns false if the lists are full. The whole replica is selected from then on.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes > VERIFY_SELECTION_BYTES {
+            self.selection = Selection {
+                everything: true,
+                ..Selection::default()
+            };
+        }
+        !self.selection.everything
+    }
+}
+
+/// All differences found by one verification.
+#[derive(Debug, Default)]
+pub struct Differences {
+    /// The first differences, up to a limit.
+    pub listed: Vec<Difference>,
+    /// The total number of differences.
+    pub count: u64,
+    bytes: usize,
+    keys: BTreeSet<RegionKey>,
+    objects: BTreeSet<ObjectId>,
+    on_primary: BoundedSelection,
+    on_secondary: BoundedSelection,
+}
+
+impl Differences {
+    /// Records a difference of object `id`, which is the directory in the case of a name. Adjacent
+    /// ranges are merged.
+    pub fn record(&mut self, id: ObjectId, mut difference: Difference) {
+        if matches!(
+            difference.kind,
+            DifferenceKind::Attributes | DifferenceKind::Content
+        ) {
+            self.select_object(id);
+        }
+        let is_same_file = |last: &&mut Difference| {
+            last.kind == DifferenceKind::Content && last.path == difference.path
+        };
+        if difference.kind == DifferenceKind::Content
+            && let Some(last) = self.listed.last_mut().filter(is_same_file)
+        {
+            difference
+                .ranges
+                .iter()
+                .for_each(|range| append_range(&mut last.ranges, *range));
+            return self.mark_content(id, &difference.ranges);
+        }
+        match difference.kind {
+            DifferenceKind::Missing | DifferenceKind::Extra | DifferenceKind::Replaced => {
+                self.mark(RegionKey::object(Aspect::Entries, id))
+            }
+            DifferenceKind::Attributes => self.mark(RegionKey::object(Aspect::Attrs, id)),
+            DifferenceKind::Content => self.mark_content(id, &difference.ranges.clone()),
+        }
+        self.count += 1;
+        self.objects.insert(id);
+        while self.objects.len() > VERIFY_MARKS {
+            self.objects.pop_last();
+        }
+        let ranges = std::mem::take(&mut difference.ranges);
+        ranges
+            .into_iter()
+            .for_each(|range| append_range(&mut difference.ranges, range));
+        let attribute_bytes: usize = difference
+            .attributes
+            .iter()
+            .map(|word| word.len() + 4)
+            .sum();
+        let bytes = difference.path.len()
+            + attribute_bytes
+            + 24 * VERIFY_RANGES.min(difference.ranges.len())
+            + 64;
+        if self.listed.len() < VERIFY_LISTED && self.bytes + bytes <= VERIFY_LISTED_BYTES {
+            self.bytes += bytes;
+            self.listed.push(difference);
+        }
+    }
+
+    /// Selects both versions of an object for preservation.
+    pub fn select_object(&mut self, id: ObjectId) {
+        self.on_primary.add_object(id);
+        self.on_secondary.add_object(id);
+    }
+
+    /// Selects a directory entry for preservation, on each side that has it.
+    pub fn select_name(&mut self, dir: ObjectId, name: &[u8], kind: DifferenceKind) {
+        if kind != DifferenceKind::Extra {
+            self.on_primary.add_name(dir, name);
+        }
+        if kind != DifferenceKind::Missing {
+            self.on_secondary.add_name(dir, name);
+        }
+    }
+
+    /// Returns everything that `side` would lose if it were overwritten from the other side.
+    pub fn selection(&self, side: Side) -> &Selection {
+        match side {
+            Side::Primary => &self.on_primary.selection,
+            Side::Secondary => &self.on_secondary.selection,
+        }
+    }
+
+    /// Marks every aspect of an object for repair. Used for the object behind a missing name, which
+    /// must be sent again.
+    pub fn mark_for_resend(&mut self, id: ObjectId) {
+        self.mark(RegionKey::object(Aspect::Content, id));
+        self.mark(RegionKey::object(Aspect::Attrs, id));
+        self.mark(RegionKey::object(Aspect::Entries, id));
+    }
+
+    fn mark_content(&mut self, id: ObjectId, ranges: &[(u64, u64)]) {
+        for (from, length) in ranges {
+            let last = (from + length.saturating_sub(1)) / ACTIVITY_LOG_EXTENT;
+            (from / ACTIVITY_LOG_EXTENT..=last)
+                .for_each(|extent| self.mark(RegionKey::extent(id, extent)));
+        }
+    }
+
+    fn mark(&mut self, key: RegionKey) {
+        if self.keys.len() < VERIFY_MARKS {
+            self.keys.insert(key);
+        }
+    }
+
+    /// Returns the regions that a repair must mark dirty. They cover everything if there are too
+    /// many to track.
+    pub fn repair_regions(&self) -> Vec<RegionKey> {
+        if self.keys.len() < VERIFY_MARKS {
+            return self.keys.iter().copied().collect();
+        }
+        Aspect::ALL.into_iter().map(RegionKey::all).collect()
+    }
+
+    /// Returns the objects to compare again after a repair. Only the first ones are returned if
+    /// there are many.
+    pub fn objects(&self) -> Vec<ObjectId> {
+        self.objects.iter().copied().collect()
+    }
+}
+
+fn append_range(ranges: &mut Vec<(u64, u64)>, (from, length): (u64, u64)) {
+    match ranges.last_mut() {
+        Some((begin, before)) if *begin + *before == from => *before += length,
+        _ => {
+            if ranges.len() < VERIFY_RANGES {
+                ranges.push((from, length));
+            }
+        }
+    }
+}
+
+// Paths of objects, for messages to the operator.
+
+/// Returns the object's path from the root of the replicated directory, or its ID if the path
+/// cannot be determined.
+pub fn object_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> String {
+    credentials::as_root();
+    let objects = &replicated_dir.objects;
+    let found = objects
+        .table
+        .with_entry(id, |entry| (entry.kind, entry.parent, entry.inode));
+    let path = found.and_then(|(kind, parent, inode)| match kind {
+        Kind::Directory => directory_path(replicated_dir, id),
+        _ => {
+            let dir = objects
+                .open_for_reading(parent)
+                .ok()
+                .filter(|dir| dir.kind == Kind::Directory)?;
+            let name = read_directory(&dir)
+                .ok()?
+                .into_iter()
+                .find(|entry| entry.inode == inode)?
+                .name;
+            Some(join_path(
+                &directory_path(replicated_dir, parent)?,
+                &name.to_string_lossy(),
+            ))
+        }
+    });
+    path.unwrap_or_else(|| format!("object {id}"))
+}
+
+/// Returns the path of `name` in `dir`.
+pub fn entry_path(replicated_dir: &ReplicatedDir, dir: ObjectId, name: &[u8]) -> String {
+    let dir_path =
+        directory_path(replicated_dir, dir).unwrap_or_else(|| format!("directory {dir}"));
+    join_path(&dir_path, &String::from_utf8_lossy(name))
+}
+
+fn join_path(dir: &str, name: &str) -> String {
+    if dir == "/" {
+        format!("/{name}")
+    } else {
+        format!("{dir}/{name}")
+    }
+}
+
+/// Returns the path of a directory as the kernel reports it on the private mount, whose root is the
+/// replicated directory.
+fn directory_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> Option<String> {
+    if id == ObjectId::ROOT {
+        return Some("/".into());
+    }
+    let dir = replicated_dir.objects.open_for_reading(id).ok()?;
+    let link = |fd: i32| std::fs::read_link(format!("/proc/self/fd/{fd}")).ok();
+    let (path, root) = (
+        link(dir.as_fd().as_raw_fd())?,
+        link(replicated_dir.objects.root().as_raw_fd())?,
+    );
+    let within = path.strip_prefix(&root).unwrap_or(&path);
+    Some(format!(
+        "/{}",
+        within.to_string_lossy().trim_start_matches('/')
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn content(path: &str, ranges: &[(u64, u64)]) -> Difference {
+        Difference {
+            path: path.into(),
+            kind: DifferenceKind::Content,
+            attributes: Vec::new(),
+            ranges: ranges.to_vec(),
+        }
+    }
+
+    #[test]
+    fn ranges_merge_and_each_extent_is_marked_once() {
+        let mut found = Differences::default();
+        found.record(ObjectId(20), content("/a", &[(0, 4096), (4096, 4096)]));
+        found.record(
+            ObjectId(20),
+            content("/a", &[(8192, 4096), (9 << 20, 4096)]),
+        );
+        found.record(
+            ObjectId(21),
+            Difference {
+                kind: DifferenceKind::Extra,
+                ..content("/x", &[])
+            },
+        );
+        assert_eq!(found.count, 2);
+        assert_eq!(found.listed[0].ranges, [(0, 12288), (9 << 20, 4096)]);
+        let marks = [
+            RegionKey::extent(ObjectId(20), 0),
+            RegionKey::extent(ObjectId(20), 2),
+            RegionKey::object(Aspect::Entries, ObjectId(21)),
+        ];
+        assert_eq!(
+            found.repair_regions().into_iter().collect::<BTreeSet<_>>(),
+            BTreeSet::from(marks)
+        );
+    }
+
+    #[test]
+    fn a_selection_that_outgrows_one_request_selects_everything() {
+        let mut found = Differences::default();
+        let (dir, name) = (ObjectId(1 << 40), [b'n'; 255]);
+        for _ in 0..VERIFY_SELECTION_BYTES / (name.len() + BoundedSelection::ENTRY_BYTES) {
+            found.select_name(dir, &name, DifferenceKind::Extra);
+        }
+        let full = found.selection(Side::Secondary);
+        assert!(!full.everything);
+        assert!(crate::op::encode(full).len() <= VERIFY_SELECTION_BYTES + 16);
+        found.select_name(dir, &name, DifferenceKind::Extra);
+        assert!(found.selection(Side::Secondary).everything);
+        assert!(found.selection(Side::Primary).is_empty());
+    }
+
+    #[test]
+    fn too_many_regions_mark_everything_dirty() {
+        let mut found = Differences::default();
+        (0..VERIFY_MARKS as u64 + 5).for_each(|id| {
+            found.record(
+                ObjectId(100 + id),
+                Difference {
+                    kind: DifferenceKind::Extra,
+                    ..content("/x", &[])
+                },
+            )
+        });
+        assert_eq!(found.count, VERIFY_MARKS as u64 + 5);
+        assert_eq!(found.listed.len(), VERIFY_LISTED);
+        assert_eq!(found.repair_regions(), Aspect::ALL.map(RegionKey::all));
+    }
+}

@@ -1,0 +1,128 @@
+//! Runs a scenario that needs features the host's kernel may lack. The test re-executes itself in a
+//! guest that has Debian's kernel and reads the host's programs. Inside the guest, simulated hosts
+//! are namespaces as usual.
+//!
+//! The guest's clock advances one nanosecond per instruction, and follows real time only while the
+//! guest is idle. Emulation therefore cannot delay a heartbeat, and timings are those of one slow
+//! processor shared by all simulated hosts.
+
+use super::initrd::{self, Content};
+use crate::engine::{DEFAULT_TIMEOUT, wait_for};
+use crate::lab::{Lab, hand, scenario, understudy};
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The guest's init script. The root file system is a local tmpfs, because an NFS server must be
+/// able to traverse it. The largest program is read in advance, because waiting for the host counts
+/// as idle time.
+const INIT_SCRIPT: &str = r#"set -e
+$b mount -t tmpfs -o mode=755 root /disk
+cd /disk
+$b mkdir -p outside usr etc proc sys dev run tmp srv mnt var/tmp var/log var/lib/nfs
+$b mount -t virtiofs -o ro outside outside
+for name in usr etc; do $b mount --bind outside/$name $name; done
+for name in bin sbin lib lib64; do $b ln -s usr/$name $name; done
+for name in proc sys dev; do $b mount --move /$name $name; done
+$b ln -s /run var/run
+export PATH=/usr/sbin:/usr/bin UNDERSTUDY_IN_GUEST=1
+exec $b switch_root . /bin/sh -c 'cat "$UNDERSTUDY_BIN" > /dev/null
+mkfs.ext4 -q /dev/ram0 && mount /dev/ram0 /var/tmp && "$PROGRAM" --exact "$TEST" --nocapture --color never > /dev/ttyS1 2>&1
+stty -F /dev/ttyS1 sane # returns when all is sent
+echo b > /proc/sysrq-trigger'
+"#;
+
+/// QEMU arguments. CPU features that are expensive to emulate are disabled: byte-wise string copies
+/// and five-level paging.
+const QEMU_ARGS: &str = "-M q35,hpet=off,smbus=off,sata=off,usb=off,memory-backend=memory -accel tcg -icount shift=0 \
+     -cpu max,-cx16,-erms,-fsrm,-la57,-smap -m 1536 -object memory-backend-memfd,id=memory,size=1536M,share=on \
+     -nodefaults -no-user-config -display none -no-reboot -device vhost-user-fs-pci,chardev=outside,tag=outside";
+const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 reboot=t no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0";
+
+/// Like [`scenario`], but runs in a guest. The calling test must do nothing else, because it is
+/// executed again there.
+pub fn scenario_in_guest(
+    name: &str,
+    limit: Duration,
+    body: impl FnOnce(&Arc<Lab>) + Send + 'static,
+) {
+    if std::env::var_os("UNDERSTUDY_IN_GUEST").is_some() {
+        return scenario(name, limit, body);
+    }
+    if !super::GUESTS.should_run() {
+        return;
+    }
+    let test = std::thread::current()
+        .name()
+        .expect("test threads are named after their test")
+        .to_owned();
+    scenario(name, limit, move |lab| {
+        let test_executable = std::env::current_exe().expect("find the test executable");
+        let programs = [
+            ("PROGRAM", test_executable),
+            ("UNDERSTUDY_BIN", understudy().to_owned()),
+            ("UNDERSTUDY_HAND", hand()),
+        ]
+        .map(|(name, path)| {
+            format!(
+                "export {name}='/outside{}'\n",
+                path.canonicalize().expect("find a program").display()
+            )
+        });
+        let disk = "$b rmmod brd; $b insmod /modules/*-brd.ko rd_nr=1 rd_size=4194304";
+        let init_script = format!(
+            "{}export TEST={test}\n{disk}\n{INIT_SCRIPT}",
+            programs.concat()
+        );
+        let archive = initrd::build(
+            &lab.dir,
+            &Content {
+                init_script: &init_script,
+                modules: &["modules", "scenario"],
+                programs: &[],
+                key: None,
+            },
+        );
+        let [socket, console, test_output] = ["files.sock", "console.log", "said"]
+            .map(|name| lab.dir.join(name).display().to_string());
+        let host = lab.host("guest");
+        host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
+        let mut virtiofsd = host.command("/usr/lib/qemu/virtiofsd");
+        virtiofsd.args([
+            &format!("--socket-path={socket}"),
+            "-o",
+            "source=/,cache=always,sandbox=chroot,log_level=err",
+        ]);
+        let mut virtiofsd = virtiofsd.spawn().expect("run nsenter");
+        wait_for(DEFAULT_TIMEOUT, || fs::metadata(&socket).ok()).expect("virtiofsd listens");
+        let mut qemu = host.command("qemu-system-x86_64");
+        qemu.args(QEMU_ARGS.split_whitespace())
+            .arg("-kernel")
+            .arg(initrd::kernel())
+            .arg("-initrd")
+            .arg(archive)
+            .args(["-append", KERNEL_CMDLINE]);
+        qemu.args(["-chardev", &format!("socket,id=outside,path={socket}")]);
+        let qemu_output = qemu
+            .args([
+                "-serial",
+                &format!("file:{console}"),
+                "-serial",
+                &format!("file:{test_output}"),
+            ])
+            .output()
+            .expect("run nsenter");
+        drop(host);
+        virtiofsd.wait().expect("virtiofsd exits with its host");
+        let test_output =
+            String::from_utf8_lossy(&fs::read(test_output).unwrap_or_default()).into_owned();
+        test_output
+            .lines()
+            .for_each(|line| eprintln!("guest: {line}"));
+        assert!(
+            test_output.contains("test result: ok. 1 passed"),
+            "the scenario failed in the guest. {}",
+            String::from_utf8_lossy(&qemu_output.stderr)
+        );
+    });
+}

@@ -1,0 +1,639 @@
+//! Drives a pair of virtual machines through power cuts and checks the outcome.
+
+use super::disk::{CacheLoss, Disk};
+use super::guest_agent::{DATA_DIR, SHAPE};
+use super::initrd::{self, KEY_PATH};
+use super::machine::{Machine, MachineParts, exit_code, is_ready, last_state};
+use super::record::{Durability, WriteRecord, create_cold_files};
+use super::resync_scope::{FullCompareReason, ResyncState};
+use crate::engine::wait_for;
+use crate::lab::Lab;
+use crate::pair::{PORT, create_key};
+use crate::rng::Rng;
+use crate::storm::generate_tree;
+use crate::tree::{Ignore, differences};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// The disk size in MiB. Only non-zero sectors use memory.
+const DISK_MIB: u64 = 256;
+/// The silence after which a peer is considered lost. It is long because guests stall occasionally;
+/// a rebooted machine resets the connection sooner.
+const PEER_TIMEOUT: &str = "4s";
+
+/// The maximum number of writes and flushes before a disk stalls for a power cut, and how long to
+/// wait for an idle disk to reach that number.
+const MAX_WRITES_BEFORE_CUT: u64 = 24;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Selects which machine loses power, and when.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PowerCutKind {
+    /// The secondary, while in sync.
+    Secondary,
+    /// The primary, while in sync. The secondary takes over.
+    Primary,
+    /// Both at once, while in sync.
+    Both,
+    /// The secondary, and then the degraded primary.
+    SecondaryThenPrimary,
+    /// The secondary, and again during its resync.
+    SecondaryInResync,
+    /// The secondary, and then the primary during the resync.
+    PrimaryInResync,
+    /// The primary, and then both while the new primary resynchronises the old one.
+    BothInResync,
+}
+
+/// One round of ten power cuts, which includes every kind.
+const ROUND: [PowerCutKind; 10] = [
+    PowerCutKind::Secondary,
+    PowerCutKind::Secondary,
+    PowerCutKind::Primary,
+    PowerCutKind::Primary,
+    PowerCutKind::Both,
+    PowerCutKind::Both,
+    PowerCutKind::SecondaryThenPrimary,
+    PowerCutKind::SecondaryInResync,
+    PowerCutKind::PrimaryInResync,
+    PowerCutKind::BothInResync,
+];
+
+/// Returns `count` kinds of power cut, shuffled in rounds of ten.
+pub fn shuffled_kinds(count: usize, rng: &mut Rng) -> Vec<PowerCutKind> {
+    let mut kinds = Vec::new();
+    while kinds.len() < count {
+        let mut round = ROUND;
+        for n in (1..round.len()).rev() {
+            round.swap(n, rng.below(n as u64 + 1) as usize);
+        }
+        kinds.extend(round);
+    }
+    kinds.truncate(count);
+    kinds
+}
+
+/// A replicating pair of virtual machines.
+pub struct PowerCutPair {
+    machines: [Machine; 2],
+    primary: usize,
+    record: Arc<Mutex<WriteRecord>>,
+    rng: Rng,
+    ledger: u32,
+    /// This cycle has interrupted a resync or is about to.
+    cut_during_resync: bool,
+    /// The most recently started session must compare everything.
+    expects_full_compare: bool,
+    dir: PathBuf,
+    started: Instant,
+}
+
+impl PowerCutPair {
+    /// Starts two machines with some existing data and waits until they are in sync.
+    pub fn start(lab: &Arc<Lab>, seed: u64) -> PowerCutPair {
+        let key = create_key(&lab.dir.join("pair.key"), 1);
+        let initrd = initrd::build_for_pair(&lab.dir, &key);
+        let record: Arc<Mutex<WriteRecord>> = Arc::default();
+        let machines = [("a", 1), ("b", 2)].map(|(name, number)| {
+            let shared_record = record.clone();
+            let parts = MachineParts {
+                disk: Arc::new(new_disk(&lab.dir, number == 1, seed)),
+                initrd: initrd.clone(),
+                number,
+                network: [number, 3 - number].map(|n| lab.dir.join(format!("net{n}"))),
+                line_handler: Arc::new(move |line| {
+                    shared_record
+                        .lock()
+                        .expect("lock is not poisoned")
+                        .record_line(line)
+                        .is_some()
+                }),
+            };
+            Machine::new(lab.host(name), parts)
+        });
+        let rng = Rng::new(seed);
+        let mut pair = PowerCutPair {
+            machines,
+            primary: 0,
+            record,
+            rng,
+            ledger: 0,
+            cut_during_resync: false,
+            expects_full_compare: false,
+            dir: lab.dir.clone(),
+            started: Instant::now(),
+        };
+        pair.boot(&[0, 1]);
+        pair.log("booted");
+        pair.start_secondary(1);
+        pair.start_primary(0, "");
+        pair.assert_ready(0);
+        pair.wait_in_sync();
+        // The first copy marks everything as dirty, and that stays on disk until a checkpoint or a
+        // clean shutdown.
+        pair.machines[0].send_command("stop");
+        pair.machines[0].wait_engine("the engine's exit", exit_code);
+        pair.start_primary(0, "");
+        pair.assert_ready(0);
+        pair.wait_in_sync();
+        pair.log("in sync");
+        pair
+    }
+
+    fn secondary(&self) -> usize {
+        1 - self.primary
+    }
+
+    fn log(&self, message: &str) {
+        eprintln!(
+            "  {:6.1} {message} [primary {}]",
+            self.started.elapsed().as_secs_f32(),
+            self.machines[self.primary].name
+        );
+    }
+
+    fn record(&self) -> std::sync::MutexGuard<'_, WriteRecord> {
+        self.record.lock().expect("lock is not poisoned")
+    }
+
+    /// Runs the workload, cuts the power, recovers, and checks that the pair is in sync and has all
+    /// required writes.
+    pub fn run_cycle(&mut self, kind: PowerCutKind) {
+        self.log(&format!("{kind:?}"));
+        (self.cut_during_resync, self.expects_full_compare) = (false, false);
+        self.start_workload();
+        let before = 10 + self.rng.below(120);
+        self.wait_acknowledged(before);
+        if self.rng.one_in(3) {
+            self.sync();
+            let more = self.rng.below(40);
+            self.wait_acknowledged(more);
+        }
+        match kind {
+            PowerCutKind::Secondary => self.cut_secondary(),
+            PowerCutKind::Primary => self.cut_primary(),
+            PowerCutKind::Both => {
+                self.cut_power(&[0, 1], &[0, 1]);
+                self.boot(&[0, 1]);
+                let primary = self.rng.below(2) as usize;
+                self.recover(primary);
+            }
+            PowerCutKind::SecondaryThenPrimary => {
+                self.cut_power(&[self.secondary()], &[self.secondary()]);
+                self.wait_alone();
+                self.wait_some_acks();
+                self.cut_power(&[self.primary], &[self.primary]);
+                self.boot(&[0, 1]);
+                self.recover(self.primary);
+            }
+            PowerCutKind::SecondaryInResync => {
+                self.cut_secondary();
+                self.wait_resync_started();
+                self.cut_power(&[self.secondary()], &[]);
+                self.restart_secondary();
+            }
+            PowerCutKind::PrimaryInResync => {
+                self.cut_secondary();
+                self.wait_resync_started();
+                self.cut_power(&[self.primary], &[self.primary]);
+                self.boot(&[self.primary]);
+                self.recover(self.primary);
+            }
+            PowerCutKind::BothInResync => {
+                self.cut_primary();
+                self.wait_resync_started();
+                self.cut_power(&[0, 1], &[self.primary]);
+                self.boot(&[0, 1]);
+                self.recover(self.primary);
+            }
+        }
+        self.wait_in_sync();
+        self.assert_predicted_resync_scope();
+        let required = match kind {
+            PowerCutKind::Secondary | PowerCutKind::Primary | PowerCutKind::SecondaryInResync => {
+                Durability::Acknowledged
+            }
+            _ => Durability::Flushed,
+        };
+        let missing = self.quiesce_and_check(required);
+        assert!(
+            missing.is_empty(),
+            "after {kind:?}, {required:?} writes are missing:\n{}",
+            missing.join("\n")
+        );
+    }
+
+    /// The negative control: cuts the power of both machines while their disks ignore flushes.
+    /// Returns the number of flushed versions and the writes that are missing.
+    pub fn cut_with_ignored_flushes(&mut self) -> (usize, Vec<String>) {
+        self.sync();
+        self.machines
+            .iter()
+            .for_each(|machine| machine.disk.set_ignores_flushes(true));
+        self.start_workload();
+        self.wait_acknowledged(120);
+        self.machines.iter().for_each(Machine::lose_power);
+        for machine in &mut self.machines {
+            machine.finish_power_cut(CacheLoss::KeepNone, &mut self.rng);
+            machine.disk.set_ignores_flushes(false);
+        }
+        let flushed = self.record().flushed_count();
+        self.boot(&[0, 1]);
+        self.recover(self.primary);
+        self.wait_in_sync();
+        (flushed, self.quiesce_and_check(Durability::Flushed))
+    }
+
+    /// Stops both engines in random order and compares the disks a final time.
+    pub fn finish(mut self) {
+        let mut order = [0, 1];
+        order.rotate_left(self.rng.below(2) as usize);
+        for n in order {
+            self.machines[n].send_command("stop");
+            let code = self.machines[n].wait_engine("the engine's exit", exit_code);
+            assert_eq!(code, 0, "{} did not stop cleanly", self.machines[n].name);
+        }
+        let missing = self.compare_disks(Durability::Acknowledged);
+        assert!(
+            missing.is_empty(),
+            "after a clean stop:\n{}",
+            missing.join("\n")
+        );
+    }
+
+    fn cut_secondary(&mut self) {
+        let secondary = self.secondary();
+        self.cut_power(&[secondary], &[secondary]);
+        self.restart_secondary();
+    }
+
+    /// Cuts the primary's power, promotes the secondary, and brings the old primary back.
+    fn cut_primary(&mut self) {
+        self.cut_power(&[self.primary], &[self.primary]);
+        self.primary = self.secondary();
+        // Kill the engine: without a cluster, the state after a clean stop would be unpredictable.
+        self.machines[self.primary].kill_engine();
+        self.start_primary(self.primary, " --alone");
+        self.assert_ready(self.primary);
+        self.log("the secondary is now primary");
+        self.start_workload();
+        self.wait_some_acks();
+        self.restart_secondary();
+    }
+
+    /// Boots the machine that is not primary and starts it as the secondary.
+    fn restart_secondary(&mut self) {
+        let secondary = self.secondary();
+        self.boot(&[secondary]);
+        // The rebooted machine resets the old connection, which it does not recognise.
+        self.wait_alone();
+        self.wait_some_acks();
+        self.predict_resync_scope();
+        self.start_secondary(secondary);
+    }
+
+    /// Predicts the scope of the next resync from the disks. If a session was interrupted as it
+    /// began, its number may be on only one disk.
+    fn predict_resync_scope(&mut self) {
+        let [a, b] = [0, 1].map(|n| self.with_disk(n, |_, root| ResyncState::read(root)));
+        let reason = a.full_compare_reason(&b);
+        let allowed = reason.is_none()
+            || reason == Some(FullCompareReason::SessionMismatch) && self.cut_during_resync;
+        assert!(
+            allowed,
+            "no power cut may cause a full comparison for this reason: {reason:?} of {a:?}, {b:?}"
+        );
+        self.expects_full_compare = reason.is_some();
+    }
+
+    /// Waits until the secondary's resync has started or finished.
+    fn wait_resync_started(&mut self) {
+        self.cut_during_resync = true;
+        let begun = |lines: &[String]| {
+            last_state(lines)
+                .is_some_and(|(state, _)| state == "SECOND")
+                .then_some(())
+        };
+        self.machines[self.secondary()].wait_engine("the start of a resync", begun);
+        let more = self.rng.below(12);
+        self.wait_acknowledged(more);
+    }
+
+    /// Cuts the power of `targets`. Then checks that the disks of `up_to_date`, which were in sync
+    /// or primary, contain every flushed write.
+    fn cut_power(&mut self, targets: &[usize], up_to_date: &[usize]) {
+        // At an acknowledgement, nearly everything is already flushed. Let a disk choose the moment
+        // instead, so that the cut can fall between a write and its flush.
+        let (first, count) = (
+            self.rng.pick(targets),
+            self.rng.below(MAX_WRITES_BEFORE_CUT),
+        );
+        self.machines[first].disk.stall_after(count);
+        let stopped = wait_for(IDLE_TIMEOUT, || {
+            self.machines[first].disk.has_stalled().then_some(())
+        });
+        if stopped.is_none() {
+            self.log("the disk was idle; cutting the power anyway");
+        }
+        targets.iter().for_each(|&n| self.machines[n].lose_power());
+        for &n in targets {
+            let loss = self.rng.pick(&[
+                CacheLoss::KeepNone,
+                CacheLoss::KeepPrefix,
+                CacheLoss::KeepAnySubset,
+            ]);
+            let lost = self.machines[n].finish_power_cut(loss, &mut self.rng);
+            self.log(&format!(
+                "power cut on {}: {loss:?}, {lost} sectors lost; {}",
+                self.machines[n].name,
+                self.machines[n].disk.format_stats()
+            ));
+        }
+        for &n in up_to_date {
+            let missing = self.with_disk(n, |record, root| {
+                record.find_missing(root, Durability::Flushed)
+            });
+            assert!(
+                missing.is_empty(),
+                "flushed writes are missing from the disk of {}:\n{}",
+                self.machines[n].name,
+                missing.join("\n")
+            );
+        }
+    }
+
+    fn boot(&mut self, targets: &[usize]) {
+        targets.iter().for_each(|&n| self.machines[n].power_on());
+        targets
+            .iter()
+            .for_each(|&n| drop(self.machines[n].wait_line(0, "up")));
+    }
+
+    fn start_secondary(&mut self, n: usize) {
+        let listen = self.machines[n].address.clone();
+        let args = format!("receive {DATA_DIR} --listen {listen}:{PORT}");
+        self.start_engine(n, &args);
+    }
+
+    fn start_primary(&mut self, n: usize, extra_args: &str) {
+        let to = self.machines[1 - n].address.clone();
+        let args = format!("mount {DATA_DIR} --to {to}:{PORT}{extra_args}");
+        self.start_engine(n, &args);
+    }
+
+    fn start_engine(&mut self, n: usize, args: &str) {
+        self.machines[n].start_engine(&format!(
+            "{args} --key {KEY_PATH} --name pair --json --peer-timeout {PEER_TIMEOUT}"
+        ));
+    }
+
+    fn assert_ready(&self, n: usize) {
+        assert_eq!(
+            self.wait_started(n),
+            None,
+            "{} failed to start: {:#?}",
+            self.machines[n].name,
+            self.machines[n].engine_output()
+        );
+    }
+
+    /// Waits until an engine is ready. Returns its exit code if it exited instead.
+    fn wait_started(&self, n: usize) -> Option<i32> {
+        self.machines[n].wait_engine("`ready`", |lines| {
+            let exited = exit_code(lines).map(Some);
+            exited.or_else(|| is_ready(lines).then_some(None))
+        })
+    }
+
+    /// Recovers when both machines are up and neither is primary. `primary` takes the role, unless
+    /// it lost power while the other machine has all writes.
+    fn recover(&mut self, primary: usize) {
+        self.primary = primary;
+        self.predict_resync_scope();
+        let secondary = self.secondary();
+        if exit_code(&self.machines[secondary].engine_output()).is_some()
+            || !has_engine(&self.machines[secondary])
+        {
+            self.start_secondary(secondary);
+        }
+        self.start_primary(primary, "");
+        if let Some(code) = self.wait_started(primary) {
+            let output = self.machines[primary].engine_output();
+            let reason = output
+                .iter()
+                .any(|line| line.contains("crashed while both nodes were in sync"));
+            assert!(
+                code == 3 && reason,
+                "{} did not become primary: {output:#?}",
+                self.machines[primary].name
+            );
+            self.log("refused: the other machine has all writes and becomes primary");
+            self.machines[secondary].kill_engine();
+            self.primary = secondary;
+            self.start_secondary(primary);
+            self.start_primary(secondary, "");
+            self.assert_ready(secondary);
+        }
+    }
+
+    fn wait_in_sync(&self) {
+        for (n, expected) in [(self.secondary(), "SECOND"), (self.primary, "PRIM")] {
+            let is_expected = |lines: &[String]| {
+                last_state(lines)
+                    .is_some_and(|(state, data)| state == expected && data == "uptodate")
+            };
+            self.machines[n].wait_engine(expected, |lines| is_expected(lines).then_some(()));
+        }
+    }
+
+    fn wait_alone(&self) {
+        let alone = |lines: &[String]| {
+            last_state(lines)
+                .is_some_and(|(state, _)| state == "ALONE")
+                .then_some(())
+        };
+        self.machines[self.primary].wait_engine("ALONE", alone);
+    }
+
+    /// Asserts, from the primary's status and log, that the last resync compared everything if and
+    /// only if that was predicted.
+    fn assert_predicted_resync_scope(&self) {
+        let output = self.machines[self.primary].engine_output();
+        let scope = |line: &&String| {
+            line.contains("\"reason_code\":\"resync\"") && line.contains(" is compared")
+        };
+        let last = output.iter().rev().find(scope);
+        let changed = last.is_some_and(|line| line.contains("only the changed data is compared"));
+        assert_eq!(changed, !self.expects_full_compare, "compared: {last:?}");
+        assert!(
+            !output.iter().any(|line| line.contains("everything=true")),
+            "everything was marked dirty"
+        );
+        if self.expects_full_compare {
+            self.log("full comparison: the power failed while a session number was being recorded");
+        }
+    }
+
+    fn start_workload(&mut self) {
+        self.ledger += 1;
+        let stamp = {
+            let mut record = self.record();
+            record.begin_ledger(self.ledger);
+            record.highest_stamp()
+        };
+        let line = format!("work {} {stamp} {}", self.ledger, self.rng.next_u64());
+        self.machines[self.primary].send_command(&line);
+    }
+
+    fn wait_some_acks(&mut self) {
+        let more = 1 + self.rng.below(60);
+        self.wait_acknowledged(more);
+    }
+
+    /// Waits for `more` further acknowledgements.
+    fn wait_acknowledged(&self, more: u64) {
+        let expected = self.record().acknowledged() + more;
+        let done = || self.record().acknowledged() >= expected;
+        self.machines[self.primary].wait_until(&format!("{more} acknowledgements"), done);
+    }
+
+    /// Flushes everything to both disks.
+    fn sync(&self) {
+        let primary = &self.machines[self.primary];
+        let mark = primary.line_count();
+        primary.send_command("run sync pair --json --timeout 170s");
+        let ran = primary.wait_line(mark, "ran");
+        assert!(
+            ran.starts_with("0 ") && ran.contains("\"synced\":true"),
+            "sync: {ran}"
+        );
+    }
+
+    /// Stops the workload, flushes everything and inspects the disks. Returns the required writes
+    /// that are missing.
+    fn quiesce_and_check(&mut self, required: Durability) -> Vec<String> {
+        let primary = &self.machines[self.primary];
+        let mark = primary.line_count();
+        primary.send_command("rest");
+        primary.wait_line(mark, "rested");
+        self.sync();
+        let missing = self.compare_disks(required);
+        let acknowledged = self.record().acknowledged();
+        self.log(&format!(
+            "disks are equal; {acknowledged} writes acknowledged so far"
+        ));
+        missing
+    }
+
+    /// Asserts that the durable content of both disks is equal, and returns the required writes
+    /// that are missing.
+    fn compare_disks(&mut self, required: Durability) -> Vec<String> {
+        let [a, b] = [0, 1].map(|n| self.mount_copy(n));
+        let ignore = Ignore {
+            mtime: false,
+            holes: true,
+        };
+        let found = differences(&self.data_dir(0, &a), &self.data_dir(1, &b), &ignore);
+        assert!(found.is_empty(), "the disks differ:\n{}", found.join("\n"));
+        let root = self.data_dir(0, &a);
+        let missing = self.record().find_missing(&root, required);
+        self.record().set_baseline(&root);
+        [(0, a), (1, b)]
+            .into_iter()
+            .for_each(|(n, mount_point)| self.unmount(n, &mount_point));
+        missing
+    }
+
+    fn with_disk<T>(&self, n: usize, inspect: impl FnOnce(&WriteRecord, &Path) -> T) -> T {
+        let mount_point = self.mount_copy(n);
+        let result = inspect(&self.record(), &self.data_dir(n, &mount_point));
+        self.unmount(n, &mount_point);
+        result
+    }
+
+    /// Saves the durable content of a disk to an image and mounts it with the host's kernel.
+    fn mount_copy(&self, n: usize) -> PathBuf {
+        let mount_point = self.dir.join(format!("look{n}"));
+        fs::create_dir_all(&mount_point).expect("create a mount point");
+        let image = mount_point.with_extension("img");
+        self.machines[n]
+            .disk
+            .save_image(&image)
+            .expect("write the image");
+        self.machines[n].host.run([
+            Path::new("mount"),
+            Path::new("-o"),
+            Path::new("loop"),
+            &image,
+            &mount_point,
+        ]);
+        mount_point
+    }
+
+    fn data_dir(&self, n: usize, mount_point: &Path) -> PathBuf {
+        self.machines[n].host.view(mount_point).join(
+            Path::new(DATA_DIR)
+                .file_name()
+                .expect("the path has a file name"),
+        )
+    }
+
+    fn unmount(&self, n: usize, mount_point: &Path) {
+        self.machines[n]
+            .host
+            .run([Path::new("umount"), mount_point]);
+        fs::remove_file(mount_point.with_extension("img")).expect("remove the image");
+    }
+}
+
+fn has_engine(machine: &Machine) -> bool {
+    machine
+        .engine_output()
+        .iter()
+        .any(|line| line.starts_with("said "))
+}
+
+/// Creates a disk with an ext4 file system and, if `with_data` is set, the initial data of the
+/// first primary.
+fn new_disk(dir: &Path, with_data: bool, seed: u64) -> Disk {
+    let (tree, image) = (dir.join("tree"), dir.join("new.img"));
+    let data = tree.join(
+        Path::new(DATA_DIR)
+            .file_name()
+            .expect("the path has a file name"),
+    );
+    fs::create_dir_all(&data).expect("create a directory");
+    if with_data {
+        create_cold_files(&data).expect("create the cold files");
+        fs::create_dir(data.join("storm")).expect("create a directory");
+        generate_tree(&data.join("storm"), SHAPE, seed);
+    }
+    fs::File::create(&image)
+        .and_then(|file| file.set_len(DISK_MIB << 20))
+        .expect("size the image");
+    let mut mkfs = std::process::Command::new("mkfs.ext4");
+    // Disable lazy initialisation, so that the kernel does no background writes later.
+    mkfs.args([
+        "-q",
+        "-F",
+        "-b",
+        "4096",
+        "-E",
+        "lazy_itable_init=0,lazy_journal_init=0",
+        "-d",
+    ])
+    .arg(&tree)
+    .arg(&image);
+    let output = mkfs.output().expect("run mkfs.ext4");
+    assert!(
+        output.status.success(),
+        "mkfs.ext4: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let disk = Disk::from_image(&image).expect("read the image");
+    crate::lab::remove_tree(&tree);
+    fs::remove_file(&image).expect("remove the image");
+    disk
+}

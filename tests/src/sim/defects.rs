@@ -1,0 +1,103 @@
+//! Deliberate defects. The checkers must detect each of them, which shows that the checks are
+//! effective.
+
+use cluster::failover::{Action, Guard, Phase, Row, Trigger, View, table};
+use cluster::heartbeat::Presence;
+use std::sync::Arc;
+
+/// The defects that are enabled.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Defects {
+    /// The engine acknowledges writes without a secondary before it has a grant.
+    pub acks_before_grant: bool,
+    /// With `ack = "fsync"`, the engine exits without draining the writes that it acknowledged
+    /// early.
+    pub exits_without_draining: bool,
+    /// A node gives its consent without recording it.
+    pub consent_unrecorded: bool,
+    /// The primary does not record that the secondary may have all acknowledged writes.
+    pub mirroring_unrecorded: bool,
+    /// The secondary overwrites its copy without recording that it is inconsistent.
+    pub inconsistency_unrecorded: bool,
+    /// The secondary confirms that the primary holds the failover lease, without recording it.
+    pub secondary_forgets_lease: bool,
+    /// The witness grants claims without storing them.
+    pub witness_forgets: bool,
+    /// The fence agent reports success without cutting the power.
+    pub fence_agent_lies: bool,
+    /// A fence result still counts after the peer has come back.
+    pub reuses_fence_result: bool,
+    /// A modification of the failover table.
+    pub table: Option<fn(Vec<Row>) -> Vec<Row>>,
+}
+
+impl Defects {
+    pub(super) fn rows(&self) -> Arc<[Row]> {
+        let rows = table::rows();
+        match self.table {
+            Some(change) => change(rows).into(),
+            None => rows.into(),
+        }
+    }
+}
+
+/// A node requests promotion whenever its peer is lost, regardless of its data.
+pub fn promotes_with_any_data(mut rows: Vec<Row>) -> Vec<Row> {
+    let lost = |view: &View| view.presence == Presence::Lost && view.replica.current.is_some();
+    for row in rows.iter_mut().filter(|row| {
+        row.code == "asking" && row.when.words == "peer lost, this node may be promoted"
+    }) {
+        row.when = Guard {
+            words: "peer lost",
+            test: lost,
+        };
+    }
+    rows.retain(|row| {
+        ![
+            "outdated",
+            "inconsistent",
+            "power_cut",
+            "secondary_waits",
+            "right_at_peer",
+        ]
+        .contains(&row.code)
+    });
+    rows
+}
+
+/// A node that may have been fenced starts without its peer.
+pub fn starts_after_being_fenced(mut rows: Vec<Row>) -> Vec<Row> {
+    for row in rows.iter_mut().filter(|row| row.code == "consent_needed") {
+        row.to = Some(Phase::Promoting);
+        row.actions = &[Action::CreateSet, Action::PromoteEngine];
+    }
+    rows
+}
+
+/// A node promotes itself without requesting a grant.
+pub fn promotes_without_grant(mut rows: Vec<Row>) -> Vec<Row> {
+    let granted: Vec<Row> = rows
+        .iter()
+        .filter(|row| row.on == Trigger::Granted)
+        .copied()
+        .collect();
+    for row in rows
+        .iter_mut()
+        .filter(|row| row.code == "asking" && row.to == Some(Phase::Asking))
+    {
+        (row.to, row.actions) = (granted[0].to, &[Action::CreateSet, Action::PromoteEngine]);
+    }
+    rows
+}
+
+/// A waiting node never requests promotion.
+pub fn never_requests_promotion(mut rows: Vec<Row>) -> Vec<Row> {
+    rows.retain(|row| row.to != Some(Phase::Asking));
+    rows
+}
+
+/// A node keeps serving after it was refused.
+pub fn ignores_refusals(mut rows: Vec<Row>) -> Vec<Row> {
+    rows.retain(|row| row.code != "fenced" && row.code != "superseded" && row.code != "split_lost");
+    rows
+}

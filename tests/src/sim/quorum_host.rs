@@ -1,0 +1,78 @@
+//! The quorum host, which is either a witness with its disk or a tiebreaker that responds to pings.
+
+use super::queue::{Body, Ms, QUORUM_HOST, SimEvent};
+use super::world::World;
+use cluster::quorum::witness::{Witness, WitnessRequest};
+use std::rc::Rc;
+use uuid::Uuid;
+
+/// The ID of the replica set at the witness.
+pub(super) const MODULE: Uuid = Uuid::from_u128(77);
+
+#[derive(Clone, Debug)]
+pub(super) struct QuorumHost {
+    pub up: bool,
+    pub paused_until: Ms,
+    pub witness: Witness,
+}
+
+impl World {
+    pub(super) fn deliver_to_quorum_host(&mut self, from: usize, body: Body) {
+        if !self.quorum_host.up {
+            return;
+        }
+        if self.now < self.quorum_host.paused_until {
+            // Only witness requests wait for the paused process. The kernel still responds to
+            // pings.
+            if matches!(body, Body::WitnessRequest { .. }) {
+                let packet = Box::new(super::queue::Packet {
+                    from,
+                    to: QUORUM_HOST,
+                    network: 0,
+                    body,
+                });
+                self.queue
+                    .push(self.quorum_host.paused_until, SimEvent::Packet(packet));
+                return;
+            }
+        }
+        match body {
+            Body::WitnessRequest {
+                requester,
+                run,
+                request,
+            } => {
+                let claim = matches!(*request, WitnessRequest::Claim { .. });
+                let before =
+                    (claim && self.bad.witness_forgets).then(|| self.quorum_host.witness.clone());
+                let (reply, changed) = self.quorum_host.witness.handle(MODULE, &request);
+                if changed {
+                    self.log
+                        .detail(self.now, "witness", || format!("records: {request:?}"));
+                }
+                if let Some(before) = before.filter(|_| changed) {
+                    self.quorum_host.witness = before;
+                }
+                self.send(
+                    QUORUM_HOST,
+                    from,
+                    0,
+                    Body::WitnessReply {
+                        requester,
+                        run,
+                        reply: Rc::new(reply),
+                    },
+                );
+            }
+            Body::Ping { requester, run } => {
+                self.send(QUORUM_HOST, from, 0, Body::Pong { requester, run })
+            }
+            _ => {}
+        }
+    }
+
+    /// Simulates the loss of the witness's disk, which starts a new incarnation.
+    pub(super) fn wipe_witness(&mut self) {
+        self.quorum_host.witness = Witness::blank(self.random_uuid());
+    }
+}

@@ -1,0 +1,97 @@
+//! Hand-written histories that run with the product's real timings and produce a full transcript.
+
+use super::defects::Defects;
+use super::log::Verbosity;
+use super::plan::{Config, Fault};
+use super::play::start_pair;
+use super::queue::Ms;
+use super::world::World;
+use cluster::NodeId;
+use cluster::failover::Command;
+use cluster::quorum::QuorumKind;
+
+/// A scripted history. At time 0, node1 is primary and in sync with node2.
+#[derive(Debug)]
+pub struct Transcript {
+    world: World,
+}
+
+impl Transcript {
+    /// Starts with the `lan` profile.
+    pub fn new(kind: QuorumKind) -> Transcript {
+        Transcript::with_config(Config::lan(kind))
+    }
+
+    /// Starts with node1 as the preferred node and failback enabled.
+    pub fn with_failback(kind: QuorumKind) -> Transcript {
+        let mut config = Config::lan(kind);
+        config.policy.preferred = Some(NodeId(1));
+        config.policy.failback = true;
+        Transcript::with_config(config)
+    }
+
+    /// Starts with `max_restarts = 0`, so that the application is never restarted in place.
+    pub fn without_restarts(kind: QuorumKind) -> Transcript {
+        let mut config = Config::lan(kind);
+        config.policy.max_restarts = 0;
+        Transcript::with_config(config)
+    }
+
+    /// Includes the first start in the transcript: two nodes without data, and an operator who
+    /// chooses the initial copy.
+    pub fn from_first_start(kind: QuorumKind) -> Transcript {
+        Transcript {
+            world: start_pair(Config::lan(kind), Defects::default(), Verbosity::Summary),
+        }
+    }
+
+    fn with_config(config: Config) -> Transcript {
+        let mut world = start_pair(config, Defects::default(), Verbosity::Off);
+        world.run(world.now + 500);
+        world.set_verbosity(Verbosity::Summary);
+        world.log.epoch = world.now;
+        Transcript { world }
+    }
+
+    /// Injects a fault now.
+    pub fn inject(&mut self, fault: Fault) -> &mut Transcript {
+        self.world.faults.push((0, fault));
+        self.world.inject_fault(self.world.faults.len() - 1);
+        self
+    }
+
+    /// Issues an operator command on node 0 or 1.
+    pub fn run_command(&mut self, node: usize, command: Command) -> &mut Transcript {
+        self.world.issue_command(node, command);
+        self
+    }
+
+    /// Advances the time by `length` milliseconds.
+    pub fn run(&mut self, length: Ms) -> &mut Transcript {
+        self.world.run(self.world.now + length);
+        self
+    }
+
+    /// Returns the transcript, followed by the final state.
+    pub fn text(&self, title: &str) -> String {
+        let world = &self.world;
+        let (acknowledged, missing) = (
+            world.ledger.acknowledged.count_ones(),
+            world.ledger.excused.count_ones(),
+        );
+        let outcome = world
+            .failure
+            .as_ref()
+            .map_or("no guarantee violated", |failure| &failure.text);
+        format!(
+            "{title}\n\n{}\n\nfinal state:\n  {}\n  {acknowledged} operations acknowledged, {missing} discarded or destroyed; {outcome}\n",
+            world.log.lines.join("\n"),
+            world.describe_state().replace("; node2", "\n  node2"),
+        )
+    }
+
+    /// Returns true if no guarantee was violated.
+    pub fn is_valid(&self) -> bool {
+        self.world.failure.is_none()
+    }
+}

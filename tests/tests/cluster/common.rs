@@ -1,0 +1,54 @@
+//! Steps that several scenarios share.
+
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use std::sync::Arc;
+use tests::cluster::{Clients, Setup, Site, VipMonitor};
+use tests::lab::{Lab, scenario};
+
+/// Injects a fault on `a` under load, without killing its host, and checks that `b` takes over.
+pub fn assert_fails_over(
+    name: &'static str,
+    setup: Setup,
+    inject_fault: impl FnOnce(&Arc<Lab>, &Site) + Send + 'static,
+) {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let site = Site::in_sync(lab, setup);
+        let (clients, vip_monitor) = (site.clients(name), site.watch());
+        clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+        inject_fault(lab, &site);
+        clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
+        site.wait_roles(1);
+        site.finish_and_check(1, clients, Some(vip_monitor));
+    });
+}
+
+/// Powers off the primary `a` under load, so that `b` takes over. `a` then boots and becomes the
+/// secondary. `while_degraded` inspects the cluster before `a` boots.
+pub fn fail_over_and_rejoin<T>(
+    site: &mut Site,
+    clients: &Clients,
+    vip_monitor: &VipMonitor,
+    while_degraded: impl FnOnce(&Site) -> T,
+) -> T {
+    let result = fail_over_and_reboot(site, clients, vip_monitor, while_degraded);
+    site.wait_roles(1);
+    result
+}
+
+/// Like [`fail_over_and_rejoin`], but returns as soon as the daemon of `a` is running.
+pub fn fail_over_and_reboot<T>(
+    site: &mut Site,
+    clients: &Clients,
+    vip_monitor: &VipMonitor,
+    while_degraded: impl FnOnce(&Site) -> T,
+) -> T {
+    clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
+    vip_monitor.exclude(0);
+    site.power_off(0);
+    clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
+    let result = while_degraded(site);
+    site.boot(0);
+    vip_monitor.include(0, site.nodes[0].host.init_pid());
+    site.nodes[0].start_daemon();
+    result
+}

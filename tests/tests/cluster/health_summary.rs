@@ -1,0 +1,272 @@
+//! Tests the status that an administrator sees when something is wrong: both nodes show the same
+//! health summary, with a hint. Run with `--nocapture` to read the output.
+
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use serde_json::{Value, json};
+use std::fs;
+use tests::cluster::{MODULE, Setup, Site};
+use tests::lab::{scenario, understudy};
+
+/// Returns the health summary that node `index` reports.
+fn health_summary(site: &Site, index: usize) -> Value {
+    site.nodes[index].module_status()["verdict"].clone()
+}
+
+/// Waits until the node's health summary has `code` and prints its status. Returns the exit code
+/// and output of `status --check`.
+fn expect_health(site: &Site, index: usize, code: &str) -> (Option<i32>, String) {
+    let node = &site.nodes[index];
+    node.wait_for_status(
+        &format!("reporting the health code {code}"),
+        WORK_TIMEOUT,
+        |status| status["verdict"]["code"] == code,
+    );
+    let screen = node.try_run_cli(["status"]).1;
+    let check = node.try_run_cli(["status", "--check"]);
+    eprintln!(
+        "---- {code}, on {}\n{screen}$ understudy status --check\n{}",
+        node.name, check.1
+    );
+    assert!(
+        screen.contains(
+            health_summary(site, index)["what"]
+                .as_str()
+                .expect("summary text")
+        ),
+        "{screen}"
+    );
+    check
+}
+
+/// Regression test: with one node stopped for maintenance and the application failing on the other,
+/// the status was "stopped by the operator", and only a warning.
+#[test]
+fn exhausted_restarts_are_reported_as_critical() {
+    scenario("c-words-gave-up", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                max_restarts: 0,
+                ..Setup::default()
+            },
+        );
+        site.nodes[0].kill("application");
+        site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
+        let failed = expect_health(&site, 0, "failed_there");
+        assert_eq!(failed.0, Some(1), "{failed:?}");
+        expect_health(&site, 1, "failed_there");
+        site.nodes[0].local_module_request("stop");
+        expect_health(&site, 1, "peer_stopped");
+        site.nodes[1].kill("application");
+        for index in [1, 0] {
+            let (code, output) = expect_health(&site, index, "gave_up");
+            assert_eq!(code, Some(2), "{output}");
+            assert!(
+                output.contains("SIGKILL")
+                    && output.contains(&format!("understudy reset {MODULE}")),
+                "{output}"
+            );
+        }
+        site.nodes[0].run_cli(["reset", MODULE]);
+        site.nodes[0].run_cli(["start", MODULE, "--node", "b"]);
+        expect_health(&site, 0, "peer_stopped");
+        site.nodes[0].run_cli(["start", MODULE, "--node", "a"]);
+        site.wait_roles(1);
+        expect_health(&site, 1, "in_sync");
+    });
+}
+
+#[test]
+fn dead_peer_and_witness_are_reported() {
+    scenario("c-words-dead", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                ..Setup::default()
+            },
+        );
+        expect_health(&site, 0, "in_sync");
+        site.power_off(0);
+        expect_health(&site, 1, "peer_silent");
+        let health = health_summary(&site, 1);
+        assert!(
+            health["what"]
+                .as_str()
+                .is_some_and(|summary| summary.contains("a has been unreachable since")
+                    && summary.contains("unavailable for")),
+            "{health}"
+        );
+        assert_eq!(health["lost"], "No acknowledged writes were lost.");
+        site.power_on(0);
+        site.wait_roles(1);
+        expect_health(&site, 0, "in_sync");
+        site.kill_witness();
+        expect_health(&site, 1, "quorum_away");
+        site.start_witness();
+        site.wait_roles(1);
+        // The secondary goes down, and then the primary. The secondary returns first; it must not
+        // start with its older data, and must report why.
+        site.power_off(0);
+        expect_health(&site, 1, "peer_silent");
+        site.power_off(1);
+        site.power_on(0);
+        expect_health(&site, 0, "may_be_outdated");
+    });
+}
+
+/// Regression test: an unprivileged user got the message that no daemon was running.
+fn assert_permission_error(site: &Site) {
+    let (program, run) = (
+        understudy().display().to_string(),
+        site.nodes[0].host.dir.join("run").display().to_string(),
+    );
+    let as_nobody = [
+        "setpriv",
+        "--reuid=65534",
+        "--regid=65534",
+        "--clear-groups",
+        &program,
+        "status",
+        "--run",
+        &run,
+    ];
+    let output = site.nodes[0].host.try_run(as_nobody);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(
+        stderr.contains("permission denied") && !stderr.contains("systemctl start"),
+        "{stderr}"
+    );
+}
+
+/// Regression test: the status looked normal on one node, and the other reported that the module
+/// was running nowhere.
+#[test]
+fn dead_daemon_is_reported_on_both_nodes() {
+    scenario("c-words-daemon", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::in_sync(lab, Setup::default());
+        assert_permission_error(&site);
+        site.nodes[0].kill_daemon();
+        let (code, output) = site.nodes[0].try_run_cli(["status"]);
+        eprintln!("---- without a daemon\n{output}");
+        assert!(
+            code != Some(0) && output.contains("without supervision"),
+            "{code:?} {output}"
+        );
+        assert_eq!(site.nodes[0].try_run_cli(["status", "--check"]).0, Some(1));
+        assert_eq!(expect_health(&site, 1, "daemon_gone").0, Some(1));
+        site.nodes[0].start_daemon();
+        site.wait_roles(0);
+        site.nodes[1].kill_daemon();
+        expect_health(&site, 0, "peer_daemon_gone");
+    });
+}
+
+/// Regression test: on a new server that lacked the directory, `start` reported success and the
+/// cause of the failure was never shown.
+#[test]
+fn missing_directory_is_reported() {
+    scenario("c-words-directory", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::prepare(lab, Setup::default());
+        let data_dir = site.nodes[0].data[0].display().to_string();
+        for node in &site.nodes {
+            let file = node
+                .host
+                .dir
+                .join("config/modules")
+                .join(MODULE)
+                .join("module.toml");
+            let text = fs::read_to_string(&file).expect("read the module's file");
+            fs::write(&file, text.replace(&data_dir, &format!("{data_dir}/inner")))
+                .expect("write the module's file");
+        }
+        let inner = |index: usize| site.nodes[index].backing_dir().join("inner");
+        let (dir_on_a, dir_on_b) = (inner(0), inner(1));
+        fs::create_dir(dir_on_a).expect("create the directory on one node");
+        site.nodes
+            .iter_mut()
+            .for_each(tests::cluster::Node::start_daemon);
+        site.nodes[0].run_cli(["start", MODULE, "--node", "a", "--no-wait"]);
+        site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
+        let (code, output) = site.nodes[0].try_run_cli(["start", MODULE, "--node", "b"]);
+        eprintln!("$ understudy start {MODULE} --node b\n{output}");
+        assert!(
+            code != Some(0) && output.contains("inner"),
+            "{code:?} {output}"
+        );
+        let (_, output) = expect_health(&site, 0, "peer_cannot_follow");
+        assert!(output.contains("inner"), "{output}");
+        fs::create_dir(dir_on_b).expect("create the directory on the other node");
+        site.wait_roles(0);
+    });
+}
+
+/// Regression test: after a change was pushed but applied on only one node, the status was healthy
+/// and a switchover ran the old configuration.
+#[test]
+fn configuration_mismatch_is_reported_and_blocks_swap() {
+    scenario("c-words-configuration", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::in_sync(lab, Setup::default());
+        for node in &site.nodes {
+            let file = node
+                .host
+                .dir
+                .join("config/modules")
+                .join(MODULE)
+                .join("module.toml");
+            let text = fs::read_to_string(&file).expect("read the module's file");
+            fs::write(&file, text.replace("max_restarts = 3", "max_restarts = 4"))
+                .expect("write the module's file");
+        }
+        let apply_config = |index: usize| {
+            let node = &site.nodes[index];
+            node.run_cli(["stop", MODULE, "--node", node.name]);
+            node.run_cli(["reload"]);
+            node.run_cli(["start", MODULE, "--node", node.name]);
+        };
+        // Apply the change on the secondary first and then switch over to it, as in a rolling
+        // configuration change.
+        apply_config(1);
+        site.wait_roles(0);
+        site.nodes[0].module_request("swap", json!({}));
+        site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
+        expect_health(&site, 1, "other_configuration");
+        expect_health(&site, 0, "other_configuration");
+        let (code, output) = site.nodes[1].try_run_cli(["swap", MODULE]);
+        eprintln!("$ understudy swap {MODULE}\n{output}");
+        assert!(
+            code == Some(3) && output.contains("another configuration"),
+            "{code:?} {output}"
+        );
+        apply_config(0);
+        site.wait_roles(1);
+        expect_health(&site, 1, "in_sync");
+    });
+}
+
+/// Regression test: a reload ignored a changed script. After one daemon restarted, the nodes'
+/// configurations differed permanently and every switchover was refused.
+#[test]
+fn reload_picks_up_changed_script() {
+    scenario("c-words-script", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::in_sync(lab, Setup::default());
+        for node in &site.nodes {
+            fs::write(
+                node.host
+                    .dir
+                    .join("config/modules")
+                    .join(MODULE)
+                    .join("well"),
+                "#!/bin/sh\n",
+            )
+            .expect("write a script");
+            assert!(node.run_cli(["reload"]).contains("files changed"));
+        }
+        site.nodes[0].stop_daemon();
+        site.nodes[0].start_daemon();
+        site.wait_roles(0);
+        site.nodes[0].run_cli(["swap", MODULE]);
+        site.wait_roles(1);
+    });
+}

@@ -1,0 +1,41 @@
+//! Consecutive planned switchovers. After each one, the pair must be in sync and report that it can
+//! fail over, so that the next one is accepted.
+
+use crate::WORK_TIMEOUT;
+use serde_json::json;
+use std::time::Duration;
+use tests::cluster::{Setup, Site};
+use tests::lab::scenario;
+
+const SWAPS: usize = 20;
+
+fn swap_repeatedly(name: &'static str, setup: Setup) {
+    scenario(name, Duration::from_secs(600), move |lab| {
+        let site = Site::in_sync(lab, setup);
+        let (clients, vip_monitor) = (site.clients(name), site.watch());
+        clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
+        for swap in 0..SWAPS {
+            let next = 1 - swap % 2;
+            site.nodes[next].module_request("swap", json!({}));
+            clients.wait_for_acks_from(site.nodes[next].name, 50, WORK_TIMEOUT);
+            site.wait_roles(next);
+        }
+        site.finish_and_check(0, clients, Some(vip_monitor));
+    });
+}
+
+#[test]
+fn repeated_swaps_succeed_without_quorum() {
+    swap_repeatedly("c-often", Setup::default());
+}
+
+#[test]
+fn repeated_swaps_succeed_with_witness() {
+    swap_repeatedly(
+        "c-often-witness",
+        Setup {
+            witness: true,
+            ..Setup::default()
+        },
+    );
+}

@@ -1,0 +1,48 @@
+//! The witness goes down without affecting clients, and then the secondary dies. The primary
+//! continues with the failover lease that both nodes agreed on in the meantime.
+
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use tests::cluster::{Setup, Site};
+use tests::lab::scenario;
+
+fn lose_witness_then_secondary(name: &'static str, etcd: bool) {
+    scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut site = Site::in_sync(
+            lab,
+            Setup {
+                witness: true,
+                etcd,
+                ..Setup::default()
+            },
+        );
+        let clients = site.clients(name);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        site.kill_witness();
+        let is_witness_down =
+            |status: &serde_json::Value| status["can_fail_over"]["reason_code"] == "quorum_away";
+        site.nodes[0].wait_for_status(
+            "reporting that the witness is unreachable",
+            WORK_TIMEOUT,
+            is_witness_down,
+        );
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+        site.power_off(1);
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        site.start_witness();
+        site.power_on(1);
+        site.wait_roles(0);
+        site.finish_and_check(0, clients, None);
+    });
+}
+
+#[test]
+fn primary_survives_loss_of_witness_and_secondary() {
+    lose_witness_then_secondary("c-witness", false);
+}
+
+/// Two of the three etcd members are down.
+#[test]
+fn primary_survives_loss_of_etcd_majority_and_secondary() {
+    lose_witness_then_secondary("c-witness-etcd", true);
+}

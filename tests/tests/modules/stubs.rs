@@ -1,0 +1,659 @@
+//! Tests of the modules whose applications cannot run here. The scripts run against stubs that
+//! imitate the real commands.
+//!
+//! This shows that the scripts issue the right commands in the right order, but not that the
+//! application accepts them. A module that has been tested only in this way is marked as unproven.
+
+use crate::LIMIT;
+use crate::attacker::Attacker;
+use crate::generic::fake_systemd;
+use crate::rig::{Rig, create_owned_dir, path_arg};
+use std::fs;
+use std::path::Path;
+use tests::lab::scenario;
+
+fn run_with_stubs(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
+    scenario(name, LIMIT, move |lab| {
+        let host = lab.host("a");
+        host.run(["chmod", "755", path_arg(&host.dir)]);
+        let mut rig = Rig::new(&host, template);
+        // Each call to a stub starts several processes, which can be slow.
+        rig.set("CHECK_SECONDS", "20");
+        body(rig);
+    });
+}
+
+/// A Docker stub. A container is a file that contains its state.
+const DOCKER: &str = r#"
+[ ! -e "$STAND_IN/silent" ] || exit 1
+for last; do :; done
+case "$1 $2" in
+    "image inspect") [ "$last" = shop:1 ] ;;
+    create\ *) echo created > "$STAND_IN/container" ;;
+    start\ *) echo running > "$STAND_IN/container" ;;
+    stop\ *) echo exited > "$STAND_IN/container" ;;
+    kill\ *) echo exited > "$STAND_IN/container" ;;
+    rm\ *) rm -f "$STAND_IN/container" ;;
+    exec\ *) [ -e "$STAND_IN/works" ] ;;
+    "ps --all") [ ! -e "$STAND_IN/container" ] || echo 4711 ;;
+    "compose --project-name")
+        case " $* " in
+            *" up --no-start "*) echo created > "$STAND_IN/container" ;;
+            *" start "*) echo running > "$STAND_IN/container" ;;
+            *" stop "* | *" kill "*) echo exited > "$STAND_IN/container" ;;
+            *" down "*) rm -f "$STAND_IN/container" ;;
+        esac
+        ;;
+    inspect\ *)
+        [ -e "$STAND_IN/container" ] || { echo "Error: No such container: $last" >&2; exit 1; }
+        case $5 in
+            *State.Status*) cat "$STAND_IN/container" ;;
+            *Health*) cat "$STAND_IN/health" 2> /dev/null || echo ;;
+            *RestartPolicy*) cat "$STAND_IN/policy" 2> /dev/null || echo no ;;
+            *Mounts*) cat "$STAND_IN/mounts" ;;
+        esac
+        ;;
+esac
+"#;
+
+fn set_up_docker(rig: &mut Rig<'_>) {
+    rig.install_stub("docker", DOCKER);
+    fs::write(
+        rig.stub_state_dir().join("mounts"),
+        "bind true /srv/shop\nbind false /etc/localtime\n\n",
+    )
+    .unwrap();
+    fs::write(rig.stub_state_dir().join("works"), "").unwrap();
+    rig.set_replicated(&[Path::new("/srv/shop")]);
+    rig.set("CONTAINER", "shop");
+}
+
+#[test]
+fn docker_container_lifecycle() {
+    run_with_stubs("module-docker", "docker", |mut rig| {
+        set_up_docker(&mut rig);
+        rig.set("IMAGE", "shop:2");
+        rig.call("start")
+            .assert_failure()
+            .assert_contains("image shop:2 is not on this node");
+        rig.set("IMAGE", "shop:1");
+        rig.set("CONTAINER_OPTIONS", "--volume /srv/shop:/data");
+        rig.set("CHECK_COMMAND", "ask shop");
+        rig.take_calls();
+        rig.call("start").assert_success().assert_lacks("WARNING");
+        assert!(
+            rig.take_calls()
+                .contains("docker create --name shop --volume /srv/shop:/data shop:1\n")
+        );
+        rig.call("check-container").assert_success();
+        fs::write(rig.stub_state_dir().join("silent"), "").unwrap();
+        for script in ["start", "check-container", "stop"] {
+            rig.call(script)
+                .assert_failure()
+                .assert_contains("docker is not responding");
+        }
+        fs::remove_file(rig.stub_state_dir().join("silent")).unwrap();
+        fs::remove_file(rig.stub_state_dir().join("works")).unwrap();
+        rig.call("check-container")
+            .assert_failure()
+            .assert_contains("'ask shop' failed");
+        fs::write(rig.stub_state_dir().join("health"), "unhealthy\n").unwrap();
+        rig.call("check-container")
+            .assert_failure()
+            .assert_contains("unhealthy");
+        fs::remove_file(rig.stub_state_dir().join("health")).unwrap();
+        rig.take_calls();
+        rig.call("stop").assert_success();
+        let calls = rig.take_calls();
+        assert!(
+            calls.contains("docker stop --time 30 shop\n")
+                && calls.contains("docker rm --force shop\n"),
+            "{calls}"
+        );
+        rig.call("check-container")
+            .assert_failure()
+            .assert_contains("missing");
+        rig.set("CHECK_COMMAND", "");
+        fs::write(
+            rig.stub_state_dir().join("mounts"),
+            "volume true /var/lib/docker/volumes/x/_data\n",
+        )
+        .unwrap();
+        fs::write(rig.stub_state_dir().join("policy"), "always\n").unwrap();
+        rig.call("start")
+            .assert_success()
+            .assert_contains("in a docker volume")
+            .assert_contains("restart policy 'always'");
+        rig.take_calls();
+        rig.force_stop().assert_success();
+        assert!(rig.take_calls().contains("docker kill shop\n"));
+        let data = create_owned_dir(rig.host, "data", "nobody");
+        rig.set_replicated(&[&data]);
+        let mut attacker = Attacker::set_up(rig.host, "nobody", "docker");
+        attacker.plant_state_files();
+        attacker.plant(&format!("ln -s \"$ROOTS\" {}/sub", data.display()));
+        fs::write(
+            rig.stub_state_dir().join("mounts"),
+            format!("bind true {}/sub\n", data.display()),
+        )
+        .unwrap();
+        attacker.assert_attack_failed(
+            &rig.call("start")
+                .assert_failure()
+                .assert_contains("is a link that leads out of")
+                .text,
+        );
+    });
+}
+
+#[test]
+fn docker_compose_project_lifecycle() {
+    run_with_stubs("module-docker-project", "docker", |mut rig| {
+        set_up_docker(&mut rig);
+        let file = rig.host.dir.join("compose.yaml");
+        fs::write(&file, "services: {}\n").unwrap();
+        rig.set("COMPOSE_FILE_OF_MODULE", path_arg(&file));
+        rig.call("check-container")
+            .assert_failure()
+            .assert_contains("has no containers");
+        rig.call("start").assert_success();
+        rig.call("check-container").assert_success();
+        rig.take_calls();
+        rig.call("stop").assert_success();
+        let calls = rig.take_calls();
+        assert!(
+            calls.contains("stop --timeout 30") && calls.contains("down"),
+            "{calls}"
+        );
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("is not running");
+        rig.call("start").assert_success();
+        rig.force_stop().assert_success();
+        assert!(rig.take_calls().contains("kill"));
+        fs::write(
+            rig.stub_state_dir().join("mounts"),
+            format!("bind true {}\n", rig.host.dir.display()),
+        )
+        .unwrap();
+        rig.call("start")
+            .assert_failure()
+            .assert_contains("which controls commands that run as root");
+    });
+}
+
+/// A SQL*Plus stub. An instance is a process that is named like PMON.
+const SQLPLUS: &str = r#"
+text=$(cat)
+open() { [ -e "$STAND_IN/open" ]; }
+refused() { printf 'ERROR at line 1:\nORA-01034: ORACLE not available\n'; exit 1; }
+case $text in
+    *STARTUP*)
+        if [ -e "$STAND_IN/broken" ]; then
+            printf 'ORA-01157: cannot identify/lock data file 4\n'
+            exit 1
+        fi
+        setsid "$STAND_IN/ora_pmon_SHOP" 600 < /dev/null > /dev/null 2>&1 &
+        echo $! > "$STAND_IN/open"
+        ;;
+    *SHUTDOWN*) open && kill "$(cat "$STAND_IN/open")"; rm -f "$STAND_IN/open" ;;
+    *'v$instance'*) open || refused; echo OPEN ;;
+    *open_mode*) open || refused; [ ! -e "$STAND_IN/hangs" ] || sleep 600; cat "$STAND_IN/mode" ;;
+    *'v$datafile'*) printf '/u01/oradata/SHOP/system01.dbf\n/u09/other/users01.dbf\n' ;;
+    *'v$parameter'*) printf 'commit_wait=NOWAIT\ndb_block_checksum=TYPICAL\n' ;;
+esac
+"#;
+
+#[test]
+fn oracle_lifecycle() {
+    run_with_stubs("module-oracle", "oracle", |mut rig| {
+        let home = rig.host.dir.join("home");
+        rig.write_stub(&home.join("bin/sqlplus"), SQLPLUS);
+        rig.write_stub(&home.join("bin/lsnrctl"), "");
+        fs::create_dir_all(home.join("dbs")).unwrap();
+        fs::write(home.join("dbs/lkSHOP"), "").unwrap();
+        rig.host
+            .run(["chown", "-R", "nobody", path_arg(&home.join("dbs"))]);
+        // All processes of an instance run the same executable and are named after their function.
+        fs::copy("/bin/sleep", rig.stub_state_dir().join("oracle")).unwrap();
+        std::os::unix::fs::symlink("oracle", rig.stub_state_dir().join("ora_pmon_SHOP")).unwrap();
+        fs::write(rig.stub_state_dir().join("mode"), "READ WRITE\n").unwrap();
+        let oratab = rig.host.dir.join("oratab");
+        fs::write(&oratab, format!("SHOP:{}:Y\n", home.display())).unwrap();
+        rig.set("ORACLE_SID", "SHOP");
+        rig.set("ORACLE_HOME", path_arg(&home));
+        rig.set("ORACLE_USER", "nobody");
+        rig.set("ORATAB", path_arg(&oratab));
+        rig.set_replicated(&[Path::new("/u01/oradata")]);
+        rig.call("check-sql")
+            .assert_failure()
+            .assert_contains("ORA-01034");
+        let result = rig
+            .call("start")
+            .assert_success()
+            .assert_contains("the database is open")
+            .assert_contains("change the Y");
+        result
+            .assert_contains("/u09/other, which is not replicated")
+            .assert_lacks("/u01/oradata/SHOP,")
+            .assert_contains("commit_wait")
+            .assert_contains("NOWAIT");
+        assert!(!home.join("dbs/lkSHOP").exists());
+        rig.assert_running("ora_pmon_SHOP");
+        rig.call("check-sql").assert_success();
+        rig.call("start")
+            .assert_success()
+            .assert_contains("already open");
+        fs::write(rig.stub_state_dir().join("mode"), "READ ONLY\n").unwrap();
+        rig.call("check-sql")
+            .assert_failure()
+            .assert_contains("not READ WRITE");
+        fs::write(rig.stub_state_dir().join("hangs"), "").unwrap();
+        rig.set("CHECK_SECONDS", "1");
+        rig.call("check-sql")
+            .assert_failure()
+            .assert_contains("did not respond within 1 s");
+        rig.set("CHECK_SECONDS", "20");
+        rig.call("stop").assert_success();
+        rig.assert_not_running("ora_pmon_SHOP");
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("is not running");
+        rig.call("start").assert_success();
+        rig.force_stop()
+            .assert_success()
+            .assert_contains("aborting");
+        rig.assert_not_running("ora_pmon_SHOP");
+        let mut attacker = Attacker::set_up(rig.host, "nobody", "ora_pmon_SHOP");
+        attacker.plant_state_files();
+        attacker.assert_attack_failed(
+            &rig.call("start")
+                .assert_success()
+                .assert_lacks("aborting it first")
+                .text,
+        );
+        attacker.assert_attack_failed(&rig.force_stop().assert_success().text);
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("is not running");
+        // Regression test: another process of the same user with an instance's name was mistaken
+        // for the instance and killed.
+        let other = rig.host.dir.join("ora_smon_SHOP");
+        fs::copy("/bin/sleep", &other).unwrap();
+        attacker.plant(&format!(
+            "setsid {} 600 < /dev/null > /dev/null 2>&1 &",
+            path_arg(&other)
+        ));
+        rig.assert_running("ora_smon_SHOP");
+        rig.force_stop()
+            .assert_success()
+            .assert_contains("is not running");
+        rig.assert_running("ora_smon_SHOP");
+        fs::write(rig.stub_state_dir().join("broken"), "").unwrap();
+        rig.call("start")
+            .assert_failure()
+            .assert_contains("ORA-01157");
+    });
+}
+
+/// A sqlcmd stub. One database is reported as recovering in the first two queries.
+const SQLCMD: &str = r#"
+[ "$SQLCMDUSER" = watcher ] && [ "$SQLCMDPASSWORD" = secret ] || { echo "Login failed for user '$SQLCMDUSER'."; exit 1; }
+for text; do :; done
+pid=$(cat "$STAND_IN/server" 2> /dev/null)
+[ -n "$pid" ] && kill -0 "$pid" 2> /dev/null || { echo 'TCP Provider: Error code 0x2749'; exit 1; }
+case $text in
+    *state_desc*) echo >> "$STAND_IN/looked"; [ "$(wc -l < "$STAND_IN/looked")" -gt 2 ] || echo 'shop RECOVERING' ;;
+    *master_files*) printf '/var/opt/mssql/data/master.mdf\n/srv/far/shop.ldf\n' ;;
+    *delayed_durability*) echo shop ;;
+    *page_verify*) ;;
+    *) echo 1 ;;
+esac
+"#;
+
+#[test]
+fn sqlserver_lifecycle() {
+    run_with_stubs("module-sqlserver", "sqlserver", |mut rig| {
+        let (server, login, data) = (
+            rig.host.dir.join("sqlservr"),
+            rig.host.dir.join("login"),
+            rig.host.dir.join("mssql"),
+        );
+        rig.install_stub("sqlcmd", SQLCMD);
+        fs::create_dir_all(data.join("data")).unwrap();
+        rig.write_stub(&server, "echo $$ > \"$STAND_IN/server\"\nexec sleep 600\n");
+        rig.set("MSSQL_SERVER", path_arg(&server));
+        rig.set("MSSQL_USER", "nobody");
+        rig.set("MSSQL_LOGIN", path_arg(&login));
+        rig.set("MSSQL_DATA", path_arg(&data));
+        rig.set_replicated(&[&data, Path::new("/var/opt/mssql")]);
+        rig.call("start")
+            .assert_failure()
+            .assert_contains("cannot read")
+            .assert_contains("PASSWORD=password");
+        rig.force_stop().assert_success();
+        fs::write(&login, "LOGIN=watcher\nPASSWORD=secret\n").unwrap();
+        rig.call("check-sql").assert_failure();
+        rig.set("PROGRESS", "0");
+        let result = rig
+            .call("start")
+            .assert_success()
+            .assert_contains("SQL Server is not ready yet after")
+            .assert_contains("shop RECOVERING");
+        let result = result
+            .assert_contains("SQL Server is ready")
+            .assert_contains("/srv/far, which is not replicated");
+        result.assert_contains("DANGEROUS SETTING delayed durability of shop = FORCED");
+        rig.call("check-sql").assert_success();
+        assert!(
+            !rig.take_calls().contains("secret"),
+            "the password appeared on a command line"
+        );
+        rig.call("stop").assert_success();
+        rig.assert_not_running("sleep");
+        let mut attacker = Attacker::set_up(rig.host, "nobody", "sqlservr");
+        attacker.plant_state_files();
+        fs::write(
+            &login,
+            format!(
+                "LOGIN='watcher'\nPASSWORD=\"secret\"\ntouch {}/made\n",
+                attacker.protected_dir.display()
+            ),
+        )
+        .unwrap();
+        attacker.assert_attack_failed(&rig.call("start").assert_success().text);
+        attacker.assert_attack_failed(
+            &rig.force_stop()
+                .assert_success()
+                .assert_contains("has stopped")
+                .text,
+        );
+        rig.assert_not_running("sleep");
+    });
+}
+
+/// A stub for k3s and its kubectl. It becomes ready at the second query.
+const K3S: &str = r#"
+case "$1 $2" in
+    "server "*) echo $$ > "$STAND_IN/server"; exec sleep 600 ;;
+    "kubectl get")
+        pid=$(cat "$STAND_IN/server" 2> /dev/null)
+        [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null || { echo 'The connection to the server was refused' >&2; exit 1; }
+        case $* in
+            *--raw*) if [ ! -e "$STAND_IN/looked" ]; then touch "$STAND_IN/looked"; echo '[-]etcd failed'; exit 1; fi; echo ok ;;
+            *) cat "$STAND_IN/node" ;;
+        esac
+        ;;
+esac
+"#;
+
+#[test]
+fn k3s_lifecycle() {
+    run_with_stubs("module-k3s", "k3s", |mut rig| {
+        rig.install_stub("k3s", K3S);
+        rig.install_stub("k3s-killall.sh", "");
+        fs::write(rig.stub_state_dir().join("node"), "True").unwrap();
+        let data = rig.host.dir.join("k3s");
+        fs::create_dir_all(data.join("server/db")).unwrap();
+        fs::write(data.join("server/db/state.db-shm"), "").unwrap();
+        rig.set("K3S_DATA", path_arg(&data));
+        rig.set("K3S_NODE", "one");
+        rig.set_replicated(&[&data.join("server")]);
+        rig.call("check-api")
+            .assert_failure()
+            .assert_contains("refused");
+        rig.call("start")
+            .assert_success()
+            .assert_contains("k3s is ready")
+            .assert_lacks("WARNING");
+        assert!(!data.join("server/db/state.db-shm").exists());
+        assert!(rig.take_calls().contains("k3s kubectl uncordon one\n"));
+        rig.call("check-api").assert_success();
+        fs::write(rig.stub_state_dir().join("node"), "False").unwrap();
+        rig.call("check-api")
+            .assert_failure()
+            .assert_contains("node one is not Ready");
+        rig.call("stop").assert_success();
+        rig.assert_not_running("sleep");
+        let calls = rig.take_calls();
+        let drained = calls.find("kubectl drain one").expect("drained");
+        assert!(
+            drained
+                < calls
+                    .find("k3s-killall.sh")
+                    .expect("the containers were stopped"),
+            "{calls}"
+        );
+        fs::write(rig.stub_state_dir().join("node"), "True").unwrap();
+        fs::create_dir_all(data.join("server/db/etcd")).unwrap();
+        rig.call("start")
+            .assert_success()
+            .assert_contains("embedded etcd");
+        rig.take_calls();
+        rig.force_stop().assert_success();
+        let calls = rig.take_calls();
+        assert!(
+            !calls.contains("drain") && calls.contains("k3s-killall.sh"),
+            "{calls}"
+        );
+        rig.assert_not_running("sleep");
+        let mut attacker = Attacker::set_up(rig.host, "nobody", "k3s");
+        attacker.plant_state_files();
+        fs::remove_dir_all(data.join("server/db/etcd")).unwrap();
+        attacker.assert_attack_failed(&rig.call("start").assert_success().text);
+        attacker.assert_attack_failed(&rig.call("stop").assert_success().text);
+        rig.assert_not_running("sleep");
+    });
+}
+
+/// An `rpc.nfsd` stub. It records the thread count and the host name at the time of the start, as
+/// the kernel's NFS server does.
+const NFSD: &str =
+    r#"for last; do :; done; echo "$last" > "$STAND_IN/threads"; hostname > "$STAND_IN/name""#;
+/// An `nfsdcld` stub. It becomes ready after a delay, when it starts watching a file, and exits if
+/// the server was started first.
+const NFSDCLD: &str =
+    r#"sleep 0.5; grep -qs '[1-9]' "$STAND_IN/threads" || exec tail -n 0 -f "$0""#;
+
+#[test]
+fn nfs_lifecycle() {
+    run_with_stubs("module-nfs", "nfs", |mut rig| {
+        rig.install_stub("rpc.nfsd", NFSD);
+        rig.install_stub("rpc.mountd", "exec sleep 600");
+        rig.install_stub("nfsdcld", NFSDCLD);
+        rig.install_stub(
+            "exportfs",
+            r#"case $1 in -i) echo "($3)" > "$STAND_IN/etab" ;; -s) cat "$STAND_IN/etab" ;; esac"#,
+        );
+        ["mountpoint", "modprobe", "rpcinfo"]
+            .iter()
+            .for_each(|command| rig.install_stub(command, ""));
+        let (share, clients) = (
+            create_owned_dir(rig.host, "share", "nobody"),
+            create_owned_dir(rig.host, "clients", "root"),
+        );
+        let values = [
+            ("DIRECTORY", path_arg(&share)),
+            ("STATE", path_arg(&clients)),
+            ("CLIENTS", "10.0.0.0/24 *.example.org"),
+        ];
+        let options = [
+            ("OPTIONS", "rw,sync"),
+            ("FSID", "7"),
+            ("GRACE", "15"),
+            ("THREADS", "4"),
+        ];
+        values
+            .iter()
+            .chain(&options)
+            .for_each(|(name, value)| rig.set(&format!("NFS_{name}"), value));
+        let state = rig.stub_state_dir();
+        rig.set("NFS_CONTROL", path_arg(&state));
+        rig.set_replicated(&[&share]);
+        rig.call("check-server")
+            .assert_failure()
+            .assert_contains("is not running");
+        rig.call("start")
+            .assert_success()
+            .assert_contains("is ready")
+            .assert_contains("the list of clients is in");
+        assert!(rig.take_calls().contains(&format!(
+            "exportfs -i -o rw,sync,fsid=7 *.example.org:{}\n",
+            share.display()
+        )));
+        assert_eq!(
+            fs::read_to_string(state.join("name")).unwrap(),
+            "nfs-tried\n",
+            "both nodes must present the same server name"
+        );
+        rig.call("check-server").assert_success();
+        fs::write(state.join("etab"), "").unwrap();
+        rig.call("check-server")
+            .assert_failure()
+            .assert_contains("not exported any more");
+        rig.assert_probe_finds(true);
+        rig.call("start")
+            .assert_success()
+            .assert_contains("already running");
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("has stopped");
+        rig.assert_probe_finds(false);
+        rig.assert_not_running("sleep");
+        rig.assert_not_running("tail");
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("is not running");
+        fs::write(state.join("threads"), "8").unwrap();
+        rig.call("start")
+            .assert_failure()
+            .assert_contains("another NFS server is running");
+        rig.call("stop").assert_success();
+        assert_eq!(
+            fs::read_to_string(state.join("threads")).unwrap(),
+            "8",
+            "the stop script stopped a server that it did not start"
+        );
+        fs::write(state.join("threads"), "0").unwrap();
+        rig.host.run(["chmod", "777", path_arg(&clients)]);
+        rig.call("start")
+            .assert_failure()
+            .assert_contains("users other than root can write");
+        rig.assert_not_running("sleep");
+    });
+}
+
+/// A virsh stub. A guest is a file that contains its state, and it reacts only to the second
+/// shutdown request.
+const VIRSH: &str = r#"
+shift
+state=$STAND_IN/guest
+case $1 in
+    define) [ -e "$state" ] || echo 'shut off' > "$state" ;;
+    domstate) [ -e "$state" ] || exit 1; cat "$state"; echo ;;
+    start) echo running > "$state" ;;
+    shutdown) if [ -e "$STAND_IN/pressed" ]; then echo 'shut off' > "$state"; else touch "$STAND_IN/pressed"; fi ;;
+    destroy) echo 'shut off' > "$state" ;;
+    domblklist) printf 'file disk vda %s/disk.qcow2\nfile cdrom sda -\nblock disk vdb /dev/sdz\n' "$IMAGES" ;;
+    dumpxml) cat "$IMAGES/domain.xml" ;;
+    qemu-agent-command) [ -e "$STAND_IN/agent" ] ;;
+esac
+"#;
+
+#[test]
+fn libvirt_guest_lifecycle() {
+    run_with_stubs("module-kvm-libvirt", "kvm", |mut rig| {
+        let images = rig.host.dir.join("images");
+        fs::create_dir(&images).unwrap();
+        let xml = "<domain><os><nvram template='x'>/var/lib/libvirt/qemu/nvram/win.fd</nvram></os><driver cache='unsafe'/></domain>\n";
+        fs::write(images.join("domain.xml"), xml).unwrap();
+        rig.install_stub("virsh", VIRSH);
+        rig.set("IMAGES", path_arg(&images));
+        rig.set("KVM_GUEST", "win");
+        rig.set("KVM_XML", path_arg(&images.join("domain.xml")));
+        rig.set("KVM_AGENT", "yes");
+        fs::write(rig.stub_state_dir().join("agent"), "").unwrap();
+        rig.set_replicated(&[&images]);
+        rig.call("check-guest")
+            .assert_failure()
+            .assert_contains("guest win is");
+        rig.call("start")
+            .assert_failure()
+            .assert_contains("has no <uuid>");
+        fs::write(
+            images.join("domain.xml"),
+            xml.replace("<os>", "<uuid>4f3c1d5e</uuid><os>"),
+        )
+        .unwrap();
+        let result = rig
+            .call("start")
+            .assert_success()
+            .assert_contains("is ready")
+            .assert_contains("DANGEROUS SETTING cache of a disk of win = unsafe");
+        result
+            .assert_contains("/var/lib/libvirt/qemu/nvram, which is not replicated")
+            .assert_contains("disk /dev/sdz of win is a block");
+        let calls = rig.take_calls();
+        for expected_call in [
+            "autostart --disable win",
+            "managedsave-remove win",
+            "start win",
+        ] {
+            assert!(calls.contains(expected_call), "{expected_call}: {calls}");
+        }
+        rig.call("check-guest").assert_success();
+        fs::remove_file(rig.stub_state_dir().join("agent")).unwrap();
+        rig.call("check-guest")
+            .assert_failure()
+            .assert_contains("its agent did not respond");
+        fs::write(rig.stub_state_dir().join("guest"), "paused\n").unwrap();
+        rig.call("check-guest")
+            .assert_failure()
+            .assert_contains("guest win is paused");
+        fs::write(rig.stub_state_dir().join("guest"), "running\n").unwrap();
+        rig.call("stop")
+            .assert_success()
+            .assert_contains("is off now");
+        assert!(
+            rig.take_calls().matches("shutdown win").count() >= 2,
+            "the shutdown request must be repeated"
+        );
+        fs::write(rig.stub_state_dir().join("agent"), "").unwrap();
+        rig.call("start").assert_success();
+        rig.force_stop().assert_success();
+        assert!(rig.take_calls().contains("destroy win"));
+    });
+}
+
+/// A `systemd-run` stub. It records the PID that `systemctl show` reports for the new unit.
+const SYSTEMD_RUN: &str = r#"
+while :; do
+    case $1 in
+        --unit=*) unit=${1#--unit=} ;;
+        --*) ;;
+        *) break ;;
+    esac
+    shift
+done
+mkdir -p "$STAND_IN/pids"
+setsid "$@" < /dev/null > /dev/null 2>&1 &
+echo $! > "$STAND_IN/pids/$unit"
+"#;
+
+#[test]
+fn command_runs_in_transient_unit_under_systemd() {
+    run_with_stubs("module-systemd-run", "mirror", |mut rig| {
+        fake_systemd(&rig, &[]);
+        rig.install_stub("systemd-run", SYSTEMD_RUN);
+        rig.set("APP_COMMAND", "sleep 600");
+        rig.call("start").assert_success();
+        let calls = rig.take_calls();
+        assert!(calls.contains("--unit=understudy-app-tried-application.service --uid=root --property=KillMode=mixed"), "{calls}");
+        rig.call("check-running").assert_success();
+        rig.call("stop").assert_success();
+        rig.assert_not_running("sleep");
+        rig.call("start").assert_success();
+        rig.force_stop().assert_success();
+        rig.assert_not_running("sleep");
+    });
+}

@@ -1,0 +1,148 @@
+//! The secondary's disk has no space for the resync. The resync stops, both nodes report the
+//! reason, the application continues, and the resync completes once there is space.
+
+use crate::LIMIT;
+use std::fs;
+use std::path::Path;
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
+use tests::lab::scenario;
+use tests::pair::Pair;
+
+fn reports_full_disk(reported: &OutputEvent) -> bool {
+    matches!(reported, OutputEvent::State { reason, .. } if reason.contains("No space") || reason.contains("full") || reason.contains("space"))
+}
+
+/// Fills the secondary's disk to the last block.
+fn fill(pair: &Pair, disk: &Path) {
+    // Fill twice, because the flush releases space that was only reserved.
+    for _ in 0..2 {
+        tests::cluster::node::fill(&pair.b.view(disk));
+        pair.b.run([Path::new("sync"), "-f".as_ref(), disk]);
+    }
+}
+
+#[test]
+fn resync_resumes_when_space_is_freed() {
+    scenario("resync-without-room", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let dir_a = a.dir.join("data");
+        let dir_b = b.small_disk("disk", "ext4", 96).join("data");
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        pair.start();
+        fs::write(pair.mounted().join("kept"), "in sync").expect("write");
+        pair.lose_secondary();
+        for n in 0..8 {
+            fs::write(pair.mounted().join(format!("big{n}")), vec![n; 16 << 20])
+                .expect("the primary has enough space");
+        }
+        let mark = pair.primary().mark();
+        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary().wait_ready();
+        pair.primary().wait_since(
+            mark,
+            "a report of the full disk",
+            DEFAULT_TIMEOUT,
+            reports_full_disk,
+        );
+        pair.secondary().wait_since(
+            0,
+            "a report of the full disk",
+            DEFAULT_TIMEOUT,
+            reports_full_disk,
+        );
+        fs::write(pair.mounted().join("meanwhile"), "the application goes on").expect("write");
+
+        // The partly resynchronised replica must never be reported as up to date.
+        let reported = pair.secondary().events_since(0);
+        assert!(!reported.iter().any(
+            |reported| matches!(reported, OutputEvent::State { data, .. } if data == "uptodate")
+                && reported.is_state("SECOND")
+        ));
+        for n in 2..8 {
+            fs::remove_file(pair.mounted().join(format!("big{n}"))).expect("remove");
+        }
+        pair.wait_in_sync();
+        pair.finish();
+    });
+}
+
+/// Regression test: the surplus files that filled the disk stayed parked until all entries were
+/// placed, and parking more needed space, so the resync never completed.
+#[test]
+fn resync_frees_space_by_purging_deleted_files() {
+    scenario("resync-makes-room", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let (dir_a, disk) = (a.dir.join("data"), b.small_disk("disk", "ext4", 96));
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
+        pair.start();
+        let root = pair.mounted();
+        ["many", "moved/below", "later"]
+            .iter()
+            .for_each(|dir| fs::create_dir_all(root.join(dir)).expect("create"));
+        let many = || (0..3000).map(|number| root.join(format!("many/{number}")));
+        many().for_each(|file| fs::write(file, "").expect("write"));
+        fs::write(
+            root.join("moved/below/file"),
+            "set aside, removed for room, and needed after all",
+        )
+        .expect("write");
+        let mark = pair.primary().mark();
+        fs::write(root.join("big"), vec![7; 128 << 20]).expect("the primary has enough space");
+        pair.primary().wait_since(
+            mark,
+            "a report of the full disk",
+            DEFAULT_TIMEOUT,
+            reports_full_disk,
+        );
+        pair.secondary
+            .take()
+            .expect("the secondary is running")
+            .stop();
+        many()
+            .chain([root.join("big")])
+            .for_each(|file| fs::remove_file(file).expect("remove"));
+        fs::rename(root.join("moved"), root.join("later/moved")).expect("rename");
+        fill(&pair, &disk);
+        pair.restart_secondary();
+        pair.finish();
+    });
+}
+
+/// Regression test: every resync failed at the first directory that it had to create, and never
+/// reached the surplus file that filled the disk.
+#[test]
+fn resync_reaches_surplus_despite_failed_mkdir() {
+    scenario("resync-room-later", LIMIT, |lab| {
+        let (a, b) = (lab.host("a"), lab.host("b"));
+        let (dir_a, disk) = (a.dir.join("data"), b.small_disk("disk", "ext4", 96));
+        let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
+        pair.start();
+        let root = pair.mounted();
+        fs::create_dir_all(root.join("far/below")).expect("create");
+        fs::write(
+            root.join("far/moved"),
+            "taken for surplus, and needed after all",
+        )
+        .expect("write");
+        let mark = pair.primary().mark();
+        fs::write(root.join("far/below/big"), vec![7; 128 << 20])
+            .expect("the primary has enough space");
+        pair.primary().wait_since(
+            mark,
+            "a report of the full disk",
+            DEFAULT_TIMEOUT,
+            reports_full_disk,
+        );
+        pair.secondary
+            .take()
+            .expect("the secondary is running")
+            .stop();
+        fs::remove_file(root.join("far/below/big")).expect("remove");
+        (0..600)
+            .for_each(|number| fs::create_dir(root.join(format!("new{number}"))).expect("create"));
+        fs::rename(root.join("far/moved"), root.join("new0/moved")).expect("rename");
+        fill(&pair, &disk);
+        pair.restart_secondary();
+        pair.finish();
+    });
+}

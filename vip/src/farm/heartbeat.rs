@@ -1,0 +1,350 @@
+//! The heartbeat that the servers of a farm exchange, and its encoding: versioned MessagePack of
+//! bounded size. The caller provides the transport (authenticated datagrams between the daemons).
+
+use super::limits;
+use super::share::{Member, Members};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+
+/// The format version. Increment it if an older server would misinterpret a heartbeat.
+pub const VERSION: u8 = 1;
+
+/// A MAC address.
+pub type Mac = [u8; 6];
+
+/// The version of a map. Maps are ordered by epoch, and within one epoch the map of the
+/// lower-numbered server wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct MapVersion {
+    /// Incremented with every new map.
+    pub epoch: u64,
+    /// The server that created the map.
+    pub by: Reverse<Member>,
+}
+
+/// The entry of a live server in a map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapEntry {
+    /// The server's number.
+    pub member: Member,
+    /// The ID of the server's current run. A new run has none of the old connections.
+    pub run: u64,
+    /// The epoch in which this run joined the farm.
+    pub joined: u64,
+}
+
+/// A previous traffic distribution, which was in effect from `epoch` on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastDistribution {
+    pub serving: Members,
+    /// The epoch in which it took effect.
+    pub epoch: u64,
+}
+
+/// The membership map: which servers are alive, which accept connections, and which responds to
+/// ARP. The lowest-numbered live server creates it and all others adopt it.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct MembershipMap {
+    /// The version of this map.
+    pub stamp: MapVersion,
+    /// The server that responds to ARP for the virtual addresses.
+    pub arp: Option<Member>,
+    /// The servers that receive new connections.
+    pub serving: Members,
+    /// The live servers.
+    pub seats: Vec<MapEntry>,
+    /// Previous distributions under which live servers may have accepted connections.
+    pub former: Vec<PastDistribution>,
+}
+
+/// An operator's drain or undrain command for one server. The highest `number` wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainCommand {
+    /// The affected server.
+    pub member: Member,
+    /// Incremented with every command for this server.
+    pub number: u32,
+    /// True if the server must not receive new connections.
+    pub drained: bool,
+}
+
+/// The state that one server periodically sends to all others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FarmHeartbeat {
+    /// The format version, [`VERSION`].
+    pub version: u8,
+    /// The digest of the sender's settings, see [`super::Settings::digest`].
+    pub digest: u64,
+    /// The sender.
+    pub from: Member,
+    pub run: u64,
+    /// The sequence number of this heartbeat within the run.
+    pub number: u64,
+    /// True if the sender has just started and may not create maps yet.
+    pub joining: bool,
+    /// True if the sender is about to stop.
+    pub leaving: bool,
+    /// True if the sender's application is ready and open to clients.
+    pub up: bool,
+    /// The servers from which the sender receives heartbeats.
+    pub hears: Members,
+    /// The lowest-numbered server that has finished joining, among the sender and the servers that
+    /// it is connected to in both directions.
+    pub lowest: Option<Member>,
+    /// The newest map whose rules the sender has loaded. It no longer accepts traffic that this map
+    /// assigns to others.
+    pub loaded: MapVersion,
+    /// The sender's MAC address for each virtual address.
+    pub macs: Vec<Mac>,
+    /// All drain commands that the sender knows.
+    pub drains: Vec<DrainCommand>,
+    /// The map that the sender has adopted.
+    pub map: Option<MembershipMap>,
+}
+
+/// The reason for rejecting a heartbeat.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HeartbeatError {
+    /// The data is not a heartbeat, is truncated, or is too large.
+    #[error("failed to decode a heartbeat of {0} bytes: {1}")]
+    Malformed(usize, String),
+    /// The sender uses a different format version.
+    #[error(
+        "received a heartbeat of version {0}, but this server uses version {VERSION}: run the same version on all servers"
+    )]
+    Version(u8),
+    /// The content is inconsistent, or does not match this farm.
+    #[error("rejected a heartbeat from server {0}: {1}")]
+    Rejected(Member, &'static str),
+}
+
+impl FarmHeartbeat {
+    /// Encodes the heartbeat as MessagePack.
+    pub fn encode(&self) -> Vec<u8> {
+        rmp_serde::to_vec(self).expect("encoding a heartbeat into memory cannot fail")
+    }
+
+    /// Decodes a heartbeat from untrusted bytes.
+    pub fn decode(bytes: &[u8]) -> Result<FarmHeartbeat, HeartbeatError> {
+        let unreadable = |cause: String| HeartbeatError::Malformed(bytes.len(), cause);
+        if bytes.len() > limits::MAX_HEARTBEAT_LEN {
+            return Err(unreadable(format!(
+                "more than {} bytes",
+                limits::MAX_HEARTBEAT_LEN
+            )));
+        }
+        // A heartbeat is a short array (with a one-byte header) whose first element is the version.
+        let version = match bytes {
+            [0x90..=0x9f, version @ 0..=0x7f, ..] => *version,
+            _ => return Err(unreadable("invalid header".into())),
+        };
+        if version != VERSION {
+            return Err(HeartbeatError::Version(version));
+        }
+        let mut rest = bytes;
+        let heartbeat: FarmHeartbeat =
+            rmp_serde::from_read(&mut rest).map_err(|cause| unreadable(cause.to_string()))?;
+        if !rest.is_empty() {
+            return Err(unreadable(format!("{} trailing bytes", rest.len())));
+        }
+        Ok(heartbeat)
+    }
+
+    /// Checks that the heartbeat is valid for a farm with `servers` servers and `addresses` virtual
+    /// addresses.
+    pub fn validate(&self, servers: usize, addresses: usize) -> Result<(), HeartbeatError> {
+        let is_known = |member: Member| usize::from(member) < servers;
+        let all_servers = Members::first(servers);
+        let within = |members: Members| members.intersection(all_servers) == members;
+        let reject = |reason| Err(HeartbeatError::Rejected(self.from, reason));
+        if !is_known(self.from)
+            || !within(self.hears)
+            || self.lowest.is_some_and(|member| !is_known(member))
+        {
+            return reject("it refers to an unknown server");
+        }
+        if self.macs.len() != addresses {
+            return reject("it has the wrong number of addresses");
+        }
+        if self.macs.iter().any(|mac| mac[0] & 1 == 1) {
+            return reject("it contains a multicast MAC address");
+        }
+        if self.drains.len() > servers || self.drains.iter().any(|drain| !is_known(drain.member)) {
+            return reject("it drains an unknown server");
+        }
+        match &self.map {
+            Some(map) if !map.is_valid(servers) => reject("its membership map is inconsistent"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl MembershipMap {
+    fn is_valid(&self, servers: usize) -> bool {
+        let live = self.live_members();
+        let within = |members: Members| members.intersection(Members::first(servers)) == members;
+        live.count() == self.seats.len()
+            && within(live)
+            && self.serving.intersection(live) == self.serving
+            && self.arp.is_none_or(|member| live.contains(member))
+            && usize::from(self.stamp.by.0) < servers
+            && self.stamp.epoch <= limits::MAX_EPOCH
+            && self
+                .seats
+                .iter()
+                .all(|entry| entry.joined <= self.stamp.epoch)
+            && self.former.len() <= limits::MAX_PAST_DISTRIBUTIONS
+            && self
+                .former
+                .iter()
+                .all(|past| within(past.serving) && past.epoch <= self.stamp.epoch)
+    }
+
+    pub fn live_members(&self) -> Members {
+        self.seats.iter().map(|entry| entry.member).collect()
+    }
+
+    /// Returns the entry of `member`, or `None` if it is not in the map.
+    pub fn entry_of(&self, member: Member) -> Option<&MapEntry> {
+        self.seats.iter().find(|entry| entry.member == member)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn largest_heartbeat() -> FarmHeartbeat {
+        let high_epoch = limits::MAX_EPOCH - 1;
+        let all_servers = Members::first(limits::MAX_MEMBERS);
+        let members = || 0..limits::MAX_MEMBERS as Member;
+        FarmHeartbeat {
+            version: VERSION,
+            digest: u64::MAX,
+            from: 31,
+            run: u64::MAX,
+            number: u64::MAX,
+            joining: false,
+            leaving: false,
+            up: true,
+            hears: all_servers,
+            lowest: Some(0),
+            loaded: MapVersion {
+                epoch: high_epoch,
+                by: Reverse(31),
+            },
+            macs: vec![[0xfe; 6]; limits::MAX_ADDRESSES],
+            drains: members()
+                .map(|member| DrainCommand {
+                    member,
+                    number: u32::MAX,
+                    drained: true,
+                })
+                .collect(),
+            map: Some(MembershipMap {
+                stamp: MapVersion {
+                    epoch: high_epoch,
+                    by: Reverse(31),
+                },
+                arp: Some(31),
+                serving: all_servers,
+                seats: members()
+                    .map(|member| MapEntry {
+                        member,
+                        run: u64::MAX,
+                        joined: high_epoch,
+                    })
+                    .collect(),
+                former: vec![
+                    PastDistribution {
+                        serving: all_servers,
+                        epoch: high_epoch
+                    };
+                    limits::MAX_PAST_DISTRIBUTIONS
+                ],
+            }),
+        }
+    }
+
+    #[test]
+    fn largest_heartbeat_fits_size_limit() {
+        let heartbeat = largest_heartbeat();
+        heartbeat
+            .validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES)
+            .unwrap();
+        let bytes = heartbeat.encode();
+        assert!(bytes.len() < 3 * 1024, "{}", bytes.len());
+        assert_eq!(FarmHeartbeat::decode(&bytes).unwrap(), heartbeat);
+    }
+
+    #[test]
+    fn version_mismatch_reports_version() {
+        let mut bytes = largest_heartbeat().encode();
+        bytes[1] = 9;
+        assert!(matches!(
+            FarmHeartbeat::decode(&bytes),
+            Err(HeartbeatError::Version(9) | HeartbeatError::Malformed(..))
+        ));
+        let mut small = FarmHeartbeat {
+            version: 9,
+            ..largest_heartbeat()
+        };
+        small.map = None;
+        assert_eq!(
+            FarmHeartbeat::decode(&small.encode()),
+            Err(HeartbeatError::Version(9))
+        );
+    }
+
+    #[test]
+    fn inconsistent_heartbeats_are_rejected() {
+        let is_rejected = |change: &dyn Fn(&mut FarmHeartbeat)| {
+            let mut heartbeat = largest_heartbeat();
+            change(&mut heartbeat);
+            heartbeat
+                .validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES)
+                .is_err()
+        };
+        assert!(is_rejected(&|heartbeat| heartbeat.from = 32));
+        assert!(is_rejected(&|heartbeat| heartbeat.macs = Vec::new()));
+        assert!(is_rejected(&|heartbeat| heartbeat.macs[3][0] = 0xff));
+        assert!(is_rejected(&|heartbeat| heartbeat.drains[0].member = 77));
+        assert!(is_rejected(&|heartbeat| heartbeat
+            .map
+            .as_mut()
+            .unwrap()
+            .seats[0]
+            .member = 1));
+        assert!(is_rejected(&|heartbeat| heartbeat
+            .map
+            .as_mut()
+            .unwrap()
+            .stamp
+            .epoch = u64::MAX));
+        assert!(is_rejected(&|heartbeat| heartbeat
+            .map
+            .as_mut()
+            .unwrap()
+            .seats
+            .clear()));
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+            let _ = FarmHeartbeat::decode(&bytes);
+        }
+
+        #[test]
+        fn corrupt_heartbeats_do_not_panic(index in 0_usize..2_000, byte in any::<u8>(), truncated_len in 0_usize..3_000) {
+            let mut bytes = largest_heartbeat().encode();
+            let length = bytes.len();
+            bytes[index % length] = byte;
+            bytes.truncate(truncated_len.min(length).max(1));
+            if let Ok(heartbeat) = FarmHeartbeat::decode(&bytes) {
+                let _ = heartbeat.validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES);
+            }
+        }
+    }
+}

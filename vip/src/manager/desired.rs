@@ -1,0 +1,418 @@
+//! The desired and actual virtual addresses of a module, and their validation before any kernel
+//! call.
+//!
+//! The addresses that a daemon has added to interfaces are recorded in a file, so that its
+//! successor finds them after a crash. The record is written before an address is added and after
+//! it is removed, so it always includes every address that the daemon has added.
+
+use super::VipError;
+use crate::address::Address;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::fs;
+use std::io::{self, Write as _};
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+/// The policy for an address that is lost because it was deleted or its interface went down.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LossPolicy {
+    /// Restore the address as soon as possible and announce it again.
+    #[default]
+    Restore,
+    /// Only report the loss, which is a failure of the module.
+    Fail,
+}
+
+/// A virtual address that a module requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DesiredAddress {
+    /// The IP address.
+    pub ip: IpAddr,
+    /// The prefix length of its network.
+    pub prefix: u8,
+    /// The interface, or `None` to use the one that has an address in the same network.
+    pub interface: Option<String>,
+    /// The policy if the address is lost.
+    pub on_loss: LossPolicy,
+    /// Whether to reset the address's TCP connections when it is released, so that clients notice.
+    pub reset_connections: bool,
+}
+
+/// The status of an address that this manager has added to an interface.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressStatus {
+    /// The module that owns the address.
+    pub module: String,
+    /// The IP address.
+    pub ip: IpAddr,
+    /// The prefix length of its network.
+    pub prefix: u8,
+    /// The name of the interface.
+    pub interface: String,
+    /// True if the address is announced to its neighbours. False on non-Ethernet interfaces.
+    pub announced: bool,
+    /// The reason why the address is currently lost, or `None` if it is present.
+    pub lost: Option<LossReason>,
+}
+
+/// The reason why an address is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LossReason {
+    /// Another process deleted the address.
+    Deleted,
+    /// The interface is administratively down.
+    InterfaceDown,
+    /// The interface has no carrier.
+    NoCarrier,
+    InterfaceGone,
+}
+
+impl LossReason {
+    /// Returns the stable reason code, as used in JSON.
+    pub fn code(self) -> &'static str {
+        match self {
+            LossReason::Deleted => "address_deleted",
+            LossReason::InterfaceDown => "interface_down",
+            LossReason::NoCarrier => "no_carrier",
+            LossReason::InterfaceGone => "interface_gone",
+        }
+    }
+}
+
+impl fmt::Display for LossReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            LossReason::Deleted => "it was deleted by another process",
+            LossReason::InterfaceDown => "its interface is down",
+            LossReason::NoCarrier => "its interface has no carrier",
+            LossReason::InterfaceGone => "its interface no longer exists",
+        })
+    }
+}
+
+/// Parses CIDR notation, such as `10.0.0.100/24` or `fd00::64/64`.
+impl FromStr for DesiredAddress {
+    type Err = VipError;
+
+    fn from_str(text: &str) -> Result<DesiredAddress, VipError> {
+        let invalid = |reason: &str| VipError::InvalidAddress {
+            address: text.to_owned(),
+            reason: reason.to_owned(),
+        };
+        let (ip, prefix) = text.split_once('/').ok_or_else(|| {
+            invalid("the prefix length is missing: write ADDRESS/LENGTH, for example 10.0.0.100/24")
+        })?;
+        let ip = ip
+            .parse()
+            .map_err(|_| invalid("invalid IP address before the slash"))?;
+        let digits = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_digit());
+        let prefix = prefix
+            .parse()
+            .ok()
+            .filter(|_| digits)
+            .ok_or_else(|| invalid("invalid prefix length after the slash"))?;
+        let desired = DesiredAddress {
+            ip,
+            prefix,
+            interface: None,
+            on_loss: LossPolicy::default(),
+            reset_connections: false,
+        };
+        desired.check()?;
+        Ok(desired)
+    }
+}
+
+impl fmt::Display for DesiredAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.ip, self.prefix)
+    }
+}
+
+impl DesiredAddress {
+    /// Rejects an address that cannot serve as a virtual address on any interface.
+    pub fn check(&self) -> Result<(), VipError> {
+        match self.validation_error() {
+            Some(reason) => Err(VipError::InvalidAddress {
+                address: self.to_string(),
+                reason,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    fn validation_error(&self) -> Option<String> {
+        let bits = if self.ip.is_ipv4() { 32 } else { 128 };
+        if !(1..=bits).contains(&self.prefix) {
+            return Some(format!("the prefix length must be 1 to {bits}"));
+        }
+        if self.ip.is_unspecified() || self.ip.is_multicast() || self.ip.is_loopback() {
+            return Some("it is unspecified, multicast or loopback: choose an address in the network that clients use".into());
+        }
+        let reason = match self.ip {
+            IpAddr::V4(ip) if ip.is_broadcast() => "it is the broadcast address",
+            IpAddr::V4(ip) if self.prefix < 31 && ip.to_bits() << self.prefix == 0 => {
+                "it is the address of the network itself"
+            }
+            IpAddr::V4(ip)
+                if self.prefix < 31
+                    && ip.to_bits() | u32::MAX << (32 - self.prefix) == u32::MAX =>
+            {
+                "it is the network's broadcast address"
+            }
+            IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => {
+                "it is IPv4-mapped: use IPv4 notation"
+            }
+            IpAddr::V6(ip) if self.interface.is_none() && is_link_local(ip) => {
+                "a link-local address is valid on every interface: specify the interface"
+            }
+            _ => return None,
+        };
+        Some(reason.into())
+    }
+}
+
+fn is_link_local(ip: Ipv6Addr) -> bool {
+    ip.is_unicast_link_local()
+}
+
+/// Validates each address and rejects duplicates.
+pub(super) fn check_all(module: &str, desired: &[DesiredAddress]) -> Result<(), VipError> {
+    for (index, address) in desired.iter().enumerate() {
+        address.check()?;
+        if desired[..index].iter().any(|other| other.ip == address.ip) {
+            return Err(VipError::InvalidAddress {
+                address: address.to_string(),
+                reason: format!("module {module} lists it twice"),
+            });
+        }
+    }
+    Ok(())
+}
+
+const VERSION: u32 = 1;
+/// The maximum size of the record file. This program never writes a larger one.
+const MAX_RECORD_BYTES: u64 = 1 << 20;
+
+/// One address of one module, as stored in the record file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedAddress {
+    pub(super) module: String,
+    pub(super) ip: IpAddr,
+    pub(super) prefix: u8,
+    pub(super) interface: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct RecordFile {
+    version: u32,
+    /// The boot in which the record was written. Addresses do not survive a reboot.
+    boot_id: String,
+    addresses: Vec<RecordedAddress>,
+}
+
+impl RecordedAddress {
+    pub(super) fn address(&self) -> Address {
+        Address {
+            ip: self.ip,
+            prefix: self.prefix,
+            interface: self.interface.clone(),
+        }
+    }
+}
+
+/// Returns the addresses recorded since this node booted.
+pub fn read_record(path: &Path) -> Result<Vec<RecordedAddress>, VipError> {
+    let failed = |err: &dyn std::fmt::Display| VipError::Record {
+        path: path.to_owned(),
+        reason: err.to_string(),
+    };
+    let text = match fs::metadata(path).and_then(|metadata| {
+        if metadata.len() > MAX_RECORD_BYTES {
+            Err(io::ErrorKind::FileTooLarge.into())
+        } else {
+            fs::read(path)
+        }
+    }) {
+        Ok(text) => text,
+        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(err) => return Err(failed(&err)),
+    };
+    // The file is never flushed, because it is void after a reboot. A power failure may leave it
+    // empty or filled with zeros.
+    if text.iter().all(|byte| *byte == 0) {
+        return Ok(Vec::new());
+    }
+    #[derive(Deserialize)]
+    struct Head {
+        version: u32,
+    }
+    let head: Head = serde_json::from_slice(&text).map_err(|err| failed(&err))?;
+    if head.version != VERSION {
+        return Err(failed(&format!(
+            "its version is {}, but this program supports only {VERSION}",
+            head.version
+        )));
+    }
+    let file: RecordFile = serde_json::from_slice(&text).map_err(|err| failed(&err))?;
+    Ok(if file.boot_id == boot_id().map_err(|err| failed(&err))? {
+        file.addresses
+    } else {
+        Vec::new()
+    })
+}
+
+/// Replaces the record file atomically, or removes it if there are no addresses.
+pub(super) fn write_record(path: &Path, addresses: Vec<RecordedAddress>) -> Result<(), VipError> {
+    replace(path, addresses).map_err(|err| VipError::Record {
+        path: path.to_owned(),
+        reason: err.to_string(),
+    })
+}
+
+fn replace(path: &Path, addresses: Vec<RecordedAddress>) -> io::Result<()> {
+    if addresses.is_empty() {
+        return match fs::remove_file(path) {
+            Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
+            _ => Ok(()),
+        };
+    }
+    let text = serde_json::to_vec_pretty(&RecordFile {
+        version: VERSION,
+        boot_id: boot_id()?,
+        addresses,
+    })?;
+    let mut name = path.as_os_str().to_owned();
+    name.push(".new");
+    let new = PathBuf::from(name);
+    fs::File::create(&new).and_then(|mut file| file.write_all(&text))?;
+    fs::rename(&new, path)
+}
+
+fn boot_id() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_addresses_round_trip() {
+        for text in [
+            "10.0.0.100/24",
+            "10.0.0.100/32",
+            "10.0.0.0/31",
+            "10.0.0.255/23",
+            "fd00::64/64",
+            "fd00::64/128",
+            "2001:db8::/64",
+        ] {
+            assert_eq!(text.parse::<DesiredAddress>().unwrap().to_string(), text);
+        }
+    }
+
+    #[test]
+    fn invalid_addresses_report_the_cause() {
+        for (text, expected) in [
+            ("10.0.0.100", "ADDRESS/LENGTH"),
+            ("service/24", "invalid IP address"),
+            ("10.0.0.100/", "invalid prefix length"),
+            ("10.0.0.100/+24", "invalid prefix length"),
+            ("10.0.0.100/999", "invalid prefix length"),
+            ("10.0.0.100/33", "1 to 32"),
+            ("10.0.0.100/0", "1 to 32"),
+            ("fd00::64/129", "1 to 128"),
+            ("0.0.0.0/24", "unspecified"),
+            ("224.0.0.1/24", "multicast"),
+            ("127.0.0.1/8", "loopback"),
+            ("::1/128", "loopback"),
+            ("255.255.255.255/32", "broadcast"),
+            ("10.0.0.255/24", "broadcast"),
+            ("10.0.0.0/24", "network itself"),
+            ("::ffff:10.0.0.1/120", "IPv4"),
+            ("fe80::1/64", "specify the interface"),
+        ] {
+            let message = text.parse::<DesiredAddress>().unwrap_err().to_string();
+            assert!(
+                message.contains(expected) && message.contains(text),
+                "{text}: {message}"
+            );
+        }
+    }
+
+    #[test]
+    fn duplicate_address_is_rejected() {
+        let one: DesiredAddress = "10.0.0.100/24".parse().unwrap();
+        assert!(
+            check_all("pg", &[one.clone(), one])
+                .unwrap_err()
+                .to_string()
+                .contains("twice")
+        );
+    }
+
+    fn sample_record() -> RecordedAddress {
+        RecordedAddress {
+            module: "pg".into(),
+            ip: "10.0.0.100".parse().unwrap(),
+            prefix: 24,
+            interface: "eth0".into(),
+        }
+    }
+
+    #[test]
+    fn record_round_trips_and_is_removed_when_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("addresses.json");
+        assert_eq!(read_record(&path).unwrap(), []);
+        write_record(&path, vec![sample_record()]).unwrap();
+        assert_eq!(read_record(&path).unwrap(), [sample_record()]);
+        write_record(&path, Vec::new()).unwrap();
+        assert!(!path.exists());
+        write_record(&path, Vec::new()).unwrap();
+    }
+
+    #[test]
+    fn record_from_another_boot_is_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("addresses.json");
+        write_record(&path, vec![sample_record()]).unwrap();
+        let text = fs::read_to_string(&path)
+            .unwrap()
+            .replace(&boot_id().unwrap(), "another");
+        fs::write(&path, text).unwrap();
+        assert_eq!(read_record(&path).unwrap(), []);
+    }
+
+    #[test]
+    fn damaged_record_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("addresses.json");
+        for text in ["", "\0\0\0"] {
+            fs::write(&path, text).unwrap();
+            assert_eq!(
+                read_record(&path).unwrap(),
+                [],
+                "a file left by a power failure counts as empty"
+            );
+        }
+        for (text, expected) in [
+            ("nonsense", "expected"),
+            ("{\"version\":7}", "its version is 7"),
+            ("{\"version\":1}", "boot_id"),
+        ] {
+            fs::write(&path, text).unwrap();
+            let message = read_record(&path).unwrap_err().to_string();
+            assert!(
+                message.contains(expected) && message.contains("addresses.json"),
+                "{message}"
+            );
+        }
+        assert!(write_record(Path::new("/nowhere/addresses.json"), vec![sample_record()]).is_err());
+    }
+}
