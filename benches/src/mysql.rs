@@ -1,5 +1,6 @@
 //! MySQL servers for the `sysbench` benchmark. In the `peer` column the server has a
-//! semisynchronous replica on host B; in every other column it runs alone in that column's directory.
+//! semisynchronous replica on host B; in every other column it runs alone in that column's
+//! directory.
 
 use crate::hosts::{Host, run};
 use crate::options::Column;
@@ -80,8 +81,8 @@ impl Database {
         let replica = start_copy(b, "replica", rig.path("peer-b"), &REPLICA_OPTIONS)?;
         // Both copies are equal and the seed has no binary log, so no start position is needed.
         replica.sql(&format!(
-            "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '{}', SOURCE_PORT = {PORT}, \
-             SOURCE_USER = 'replica'; START REPLICA;",
+            "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '{}', SOURCE_PORT = {PORT}, SOURCE_USER \
+             = 'replica'; START REPLICA;",
             a.socket_addr(PORT).ip()
         ))?;
         wait_until("the replica to connect semisynchronously", || {
@@ -119,7 +120,8 @@ impl Database {
             let acks = after - before;
             ensure!(
                 acks * CLIENTS >= transactions,
-                "the replica acknowledged only {acks} commit groups for {transactions} transactions"
+                "the replica acknowledged only {acks} commit groups for {transactions} \
+                 transactions"
             );
         }
         self.wait_for_replica()?;
@@ -138,8 +140,8 @@ impl Database {
     fn flush_dirty_pages(&self) -> Result<()> {
         for instance in self.instances() {
             instance.sql(
-                "SET GLOBAL innodb_max_dirty_pages_pct_lwm = 0; \
-                 SET GLOBAL innodb_max_dirty_pages_pct = 0;",
+                "SET GLOBAL innodb_max_dirty_pages_pct_lwm = 0; SET GLOBAL \
+                 innodb_max_dirty_pages_pct = 0;",
             )?;
         }
         for instance in self.instances() {
@@ -147,8 +149,8 @@ impl Database {
                 Ok(instance.status("Innodb_buffer_pool_pages_dirty")? == "0")
             })?;
             instance.sql(
-                "SET GLOBAL innodb_max_dirty_pages_pct = DEFAULT; \
-                 SET GLOBAL innodb_max_dirty_pages_pct_lwm = DEFAULT;",
+                "SET GLOBAL innodb_max_dirty_pages_pct = DEFAULT; SET GLOBAL \
+                 innodb_max_dirty_pages_pct_lwm = DEFAULT;",
             )?;
         }
         Ok(())

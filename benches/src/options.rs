@@ -122,7 +122,8 @@ pub struct Options {
     /// The understudy binary. Default: the one in this program's directory.
     #[arg(long)]
     pub binary: Option<PathBuf>,
-    /// An earlier understudy binary, measured in the same rounds as columns `before` and `fsync-before`.
+    /// An earlier understudy binary, measured in the same rounds as columns `before` and
+    /// `fsync-before`.
     #[arg(long)]
     pub before: Option<PathBuf>,
 }

@@ -178,7 +178,10 @@ impl Database {
         let data = rig.dir(column).join("pg");
         self.sql("DROP TABLE IF EXISTS heavy")?;
         self.checkpoint()?;
-        self.sql(&format!("CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), 32) FROM generate_series(1, {rows}) n"))?;
+        self.sql(&format!(
+            "CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), 32) FROM generate_series(1, \
+             {rows}) n"
+        ))?;
         run(self
             .install
             .command("pg_ctl")
@@ -343,8 +346,10 @@ mod tests {
 
     #[test]
     fn parses_the_pgbench_report() {
-        let output = "number of clients: 4\nlatency average = 1.312 ms\ninitial connection time = 5.1 ms\n\
-                    tps = 3048.734 (without initial connection time)\n";
+        let output = "number of clients: 4\n\
+             latency average = 1.312 ms\n\
+             initial connection time = 5.1 ms\n\
+             tps = 3048.734 (without initial connection time)\n";
         assert_eq!(
             parse_pgbench(output),
             Some(PgbenchResult {

@@ -52,7 +52,8 @@ impl Machine {
         };
         format!(
             "kernel {}, {} CPU{}, regime {}{quick_note}\n\
-             readings: median (min–max) of rounds; ratios: median (min–max) of the rounds' ratios\n",
+             readings: median (min–max) of rounds; ratios: median (min–max) of the rounds' \
+             ratios\n",
             self.kernel,
             self.cpus,
             if self.cpus == 1 { "" } else { "s" },

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod directory;
+mod help;
 mod setup;
 #[cfg(test)]
 mod surface_tests;
@@ -17,14 +18,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Replicates directories between two servers and fails applications over when one server goes
-/// down.
+/// Keeps an application available on two servers by replicating its files
 #[derive(Debug, Parser)]
 #[command(
     name = "understudy",
     version,
     propagate_version = true,
-    subcommand_required = true
+    subcommand_required = true,
+    help_template = help::template()
 )]
 #[command(after_help = "Try it on this machine: understudy demo")]
 pub struct Cli {
@@ -78,19 +79,20 @@ impl Global {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Replicate DIR to another server as the primary, without a cluster
+    /// Replicate a directory as the primary, without a cluster
     Mount(MountArgs),
-    /// Receive the replica of a directory as the secondary, without a cluster
+    /// Receive a directory as the secondary, without a cluster
     Receive(ReceiveArgs),
     /// Show the state of modules and replicas, and the reason for it
     Status(StatusArgs),
     /// Start a module on all its nodes
     Start(ModuleNodeArgs),
-    /// Stop a module on all nodes, or on one so that the other takes over if it can
+    /// Stop a module on all nodes, or on one so that the other takes over
     Stop(ModuleNodeArgs),
     /// Restart the application of a module on its current node
     Restart(ModuleNodeArgs),
-    /// Switch over: exchange the primary and secondary roles of a module
+    /// Exchange the primary and secondary roles (alias: switchover)
+    #[command(alias = "switchover")]
     Swap(ModuleArgs),
     /// Make a node primary when it is not promoted automatically
     Promote(PromoteArgs),
@@ -102,7 +104,7 @@ pub enum Command {
     Reset(ModuleNodeArgs),
     /// Make the directories of a stopped module read-only again
     Guard(ModuleNodeArgs),
-    /// Make the directories of a stopped module writable; edits are replicated at the next start
+    /// Make a stopped module's directories writable for offline edits
     Unguard(ModuleNodeArgs),
     /// Stop sending new connections to a server of a farm
     Drain(ModuleNodeArgs),
@@ -118,36 +120,39 @@ pub enum Command {
     Node(NodeArgs),
     /// Apply changes in the configuration files
     Reload(ReloadArgs),
-    /// Stop all modules on this node cleanly before the machine shuts down
+    /// Stop all modules on this node before the machine shuts down
     Shutdown(ShutdownArgs),
     /// Create a support bundle that contains no secrets
     Support(SupportArgs),
-    /// Flush all writes, including memory-mapped ones, to the disks of both nodes, or of the primary if no secondary is in sync
+    /// Flush all writes to disk on both nodes
+    ///
+    /// This includes stores to memory-mapped files. If no secondary is in sync, only the primary is
+    /// flushed.
     Sync(SyncArgs),
     /// Resynchronise the secondary now, or estimate the work required
     Resync(ResyncArgs),
-    /// Compare names, attributes and content of both copies while the application runs
+    /// Compare both copies while the application runs, or repair them
     Verify(VerifyArgs),
     /// Manage conflict copies and the pre-resync snapshot
     Kept(KeptArgs),
-    /// Permanently turn this node's replicated directories back into plain directories
+    /// Turn this node's replicas into plain directories, permanently
     Release(ReleaseArgs),
     /// Run the cluster daemon on this node
     Daemon(DaemonArgs),
     /// Run the engine of a module (started by the daemon)
     #[command(hide = true)]
     Engine(EngineArgs),
-    /// Run a witness on a third host, which decides which node continues after a network partition
+    /// Run a witness, which prevents split brain, on a third host
     Witness(WitnessArgs),
     /// Create a new cluster configuration on this node
     Init(InitArgs),
-    /// Print a one-time code with which another machine can join, without copying keys
+    /// Print a one-time code with which another machine can join
     Invite(InviteArgs),
     /// Join a cluster with an invitation code
     Join(JoinArgs),
-    /// Check the configuration, compare it between nodes, or push it to them
+    /// Check, compare or distribute the configuration
     Config(ConfigArgs),
-    /// Print a one-time login link for the web console, which can also set up a new server
+    /// Print a one-time login link for the web console
     Console(ConsoleArgs),
     /// Confirm that a node is powered off when the fence agent cannot
     Fence(FenceArgs),
@@ -159,8 +164,7 @@ pub enum Command {
     Import(ImportArgs),
     /// Generate a key file for a pair of servers
     Keygen(KeygenArgs),
-    /// Run a demonstration on this machine: two hosts, 100,000 files, injected failures and a check
-    /// for lost data
+    /// Demonstrate failover on this machine and check for lost data
     Demo(DemoArgs),
     /// Print a shell completion script
     Completions(CompletionsArgs),
@@ -345,7 +349,11 @@ pub enum DemoPart {
 }
 
 fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| "expected an IP address and a port, such as 10.0.0.2:7400 or [fd00::2]:7400 (host names are not resolved)".into())
+    text.parse().map_err(|_| {
+        "expected an IP address and a port, such as 10.0.0.2:7400 or [fd00::2]:7400 (host names \
+         are not resolved)"
+            .into()
+    })
 }
 
 fn duration(text: &str) -> Result<Duration, String> {

@@ -38,7 +38,8 @@ fn reword_for_daemon(failure: Failure, global: &Global) -> Failure {
     match failure.kind {
         FailureKind::Unreachable => {
             let hint = format!(
-                "start it with `systemctl start understudy` or `understudy daemon`, or specify its --run (currently {})",
+                "start it with `systemctl start understudy` or `understudy daemon`, or specify \
+                 its --run (currently {})",
                 global.run.display()
             );
             Failure {

@@ -227,7 +227,8 @@ mod tests {
         assert_eq!(
             printer.render(&change(), at()).as_deref(),
             Some(
-                "2023-11-14T22:13:20.123Z ALONE uptodate  no answer from 10.0.0.2:7400 for 1 s [peer_lost]"
+                "2023-11-14T22:13:20.123Z ALONE uptodate  no answer from 10.0.0.2:7400 for 1 s \
+                 [peer_lost]"
             )
         );
         assert_eq!(

@@ -58,7 +58,8 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
         !verify.running && verify.left_count.unwrap_or(verify.difference_count) > 0
     };
     if status.verify.as_ref().is_some_and(is_unrepaired) {
-        let hint = "either copy may be the damaged one; inspect both before you repair (`understudy verify --help`)";
+        let hint = "either copy may be the damaged one; inspect both before you repair \
+             (`understudy verify --help`)";
         lines.push(row("", hint));
     }
     if let Some(snapshot) = &status.consistent {
@@ -118,7 +119,8 @@ pub fn estimate(estimate: &Estimate) -> String {
     let more = if estimate.more { ", and more" } else { "" };
     let max_bytes = format_bytes(estimate.bytes_at_most);
     format!(
-        "names in {directories} directories, content of {files} files (at most {max_bytes} is compared, and the differences are sent), attributes of {attributes} other objects{more}"
+        "names in {directories} directories, content of {files} files (at most {max_bytes} is \
+         compared, and the differences are sent), attributes of {attributes} other objects{more}"
     )
 }
 
@@ -429,7 +431,11 @@ mod tests {
         });
         assert_eq!(
             replica(&from(&status), now()),
-            "data  ALONE  uptodate  (primary)\n  reason     the secondary is being brought up to date [resync], for 3m 19s\n  directory  /srv/data\n  peer       10.0.0.2:7400\n  resync     content: 3 of 10 files, 1.0 GiB of 4.0 GiB (25 %), 50.0 MiB/s, 1m 2s remaining\n  details    acknowledged in memory, generation 01234567-89ab-cdef-0123-456789abcdef\n  counters   operations sent 12\n"
+            "data  ALONE  uptodate  (primary)\n  reason     the secondary is being brought up to \
+             date [resync], for 3m 19s\n  directory  /srv/data\n  peer       10.0.0.2:7400\n  \
+             resync     content: 3 of 10 files, 1.0 GiB of 4.0 GiB (25 %), 50.0 MiB/s, 1m 2s \
+             remaining\n  details    acknowledged in memory, generation \
+             01234567-89ab-cdef-0123-456789abcdef\n  counters   operations sent 12\n"
         );
     }
 
@@ -459,7 +465,9 @@ mod tests {
         });
         assert_eq!(
             verify_report(&from(&result)),
-            "/a b: differs in content at 4096+8192, 1048576+100\n/c: differs in mode, xattr user.x\nand 1 more\n\
+            "/a b: differs in content at 4096+8192, 1048576+100\n\
+             /c: differs in mode, xattr user.x\n\
+             and 1 more\n\
              12 objects and 2.0 KiB compared in 1.2 s: 3 differences\n"
         );
         let status = json!({"name": "a", "state": "PRIM", "verify": result});

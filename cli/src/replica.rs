@@ -43,7 +43,8 @@ impl Replica {
             }
             if let Some(directory) = directory {
                 let reason = format!(
-                    "{name} is not a module of a running daemon on this node, and replicates only one directory"
+                    "{name} is not a module of a running daemon on this node, and replicates \
+                     only one directory"
                 );
                 return Err(Failure::new(
                     FailureKind::Usage,

@@ -137,8 +137,12 @@ fn webhook_and_mail_are_delivered_over_tls() {
         (serve(&config, web), serve(&config, mail));
     let file = home.join("cluster.toml");
     let notify = format!(
-        "[notify]\nwebhook = \"https://localhost:{web_port}/hook\"\nwebhook_body = '{{\"text\": \"{{text}}\"}}'\n\
-         mail_server = \"smtps://me:secret@localhost:{mail_port}\"\nmail_from = \"understudy@example.org\"\nmail_to = [\"ops@example.org\"]\n"
+        "[notify]\n\
+         webhook = \"https://localhost:{web_port}/hook\"\n\
+         webhook_body = '{{\"text\": \"{{text}}\"}}'\n\
+         mail_server = \"smtps://me:secret@localhost:{mail_port}\"\n\
+         mail_from = \"understudy@example.org\"\n\
+         mail_to = [\"ops@example.org\"]\n"
     );
     fs::write(&file, fs::read_to_string(&file).unwrap() + &notify).unwrap();
     let output = understudy(home, &["notify", "test"]);

@@ -210,7 +210,8 @@ pub fn send_test(
     node: &str,
 ) -> Vec<(&'static str, Result<(), String>)> {
     let summary = format!(
-        "This is a test notification from {node} in cluster {cluster}. You will be notified here when a module moves to another node, becomes unprotected, goes down, or recovers."
+        "This is a test notification from {node} in cluster {cluster}. You will be notified here \
+         when a module moves to another node, becomes unprotected, goes down, or recovers."
     );
     let health = HealthSummary {
         level: crate::health::Level::Ok,

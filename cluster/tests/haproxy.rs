@@ -99,11 +99,14 @@ fn respond(mut client: TcpStream, name: &str) -> std::io::Result<()> {
 
 fn configuration(method: &str, pid: &str) -> String {
     format!(
-        "global\n  pidfile {pid}\ndefaults\n  mode http\n  timeout connect 5s\n  timeout client 30s\n  timeout server 30s\n\
+        "global\n  pidfile {pid}\n\
+         defaults\n  mode http\n  timeout connect 5s\n  timeout client 30s\n  timeout server \
+         30s\n\
          frontend in\n  bind 10.94.0.1:{SERVICE_PORT}\n  default_backend web\n\
-         backend web\n  balance roundrobin\n  option httpchk\n  http-check send meth {method} uri /health/web\n  \
-         http-check expect status 200\n  default-server check port {HEALTH_PORT} inter 100ms fall 1 rise 1\n  \
-         server a 10.94.1.2:{SERVICE_PORT}\n  server b 10.94.2.2:{SERVICE_PORT}\n"
+         backend web\n  balance roundrobin\n  option httpchk\n  http-check send meth {method} \
+         uri /health/web\n  http-check expect status 200\n  default-server check port \
+         {HEALTH_PORT} inter 100ms fall 1 rise 1\n  server a 10.94.1.2:{SERVICE_PORT}\n  server \
+         b 10.94.2.2:{SERVICE_PORT}\n"
     )
 }
 

@@ -291,7 +291,8 @@ impl Identity {
         self.clear_arbitration_state();
     }
 
-    /// Records that an operator chose this copy with `--accept`. Call it after [`Identity::begin_generation`].
+    /// Records that an operator chose this copy with `--accept`. Call it after
+    /// [`Identity::begin_generation`].
     pub fn mark_forced(&mut self) {
         self.state = self.state.force();
     }
@@ -318,7 +319,8 @@ impl Identity {
         self.boot_id = boot;
     }
 
-    /// Records that a session with a primary begins. The data is inconsistent until the resync ends.
+    /// Records that a session with a primary begins. The data is inconsistent until the resync
+    /// ends.
     ///
     /// While a conflict copy is outstanding, the replica only becomes outdated: its data is still
     /// complete, and nothing may be applied to it.
@@ -585,7 +587,9 @@ fn decode(bytes: &[u8]) -> Result<(Identity, u64), Failure> {
             "cannot use the replica",
             format!("its {META_DIR}/{FILE} is damaged ({reason})"),
             format!(
-                "restore that file from a backup of the directory; or, if the other node has the data, move {META_DIR} out of the directory on this node and start `understudy receive` with --discard-local"
+                "restore that file from a backup of the directory; or, if the other node has the \
+                 data, move {META_DIR} out of the directory on this node and start `understudy \
+                 receive` with --discard-local"
             ),
         )
     };

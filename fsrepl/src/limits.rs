@@ -101,7 +101,8 @@ pub const RECEIVE_BUFFER: usize = 256 * 1024;
 pub const RECEIVE_BUFFER_MAX: usize = 2 * FRAME_TOTAL;
 /// Maximum bytes of application data in a handshake.
 pub const MAX_HELLO_BYTES: usize = 32 * 1024;
-/// Dirty regions in a hello: at most 19 bytes each, which leaves half of [`MAX_HELLO_BYTES`] for the rest.
+/// Dirty regions in a hello: at most 19 bytes each, which leaves half of [`MAX_HELLO_BYTES`] for
+/// the rest.
 pub const HELLO_DIRTY_REGIONS: usize = 800;
 /// Maximum length of the reason in a refusal sent to the peer.
 pub const MAX_REFUSAL_LEN: usize = 1024;

@@ -70,7 +70,8 @@ fn format_message(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bo
     };
     let thread = thread.unwrap_or("without a name");
     let text = format!(
-        "understudy: internal error in thread {thread}: the process {consequence}; please report this bug: {panic}"
+        "understudy: internal error in thread {thread}: the process {consequence}; please report \
+         this bug: {panic}"
     );
     let line: String = text
         .chars()

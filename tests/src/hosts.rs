@@ -198,7 +198,9 @@ impl Host {
     pub fn drop_incoming(&self, number: u8, condition: &str) {
         let device = nic(number);
         self.load_nft_rules(&format!(
-            "table netdev cut{number} {{ chain in {{ type filter hook ingress device \"{device}\" priority 0; {condition} drop; }}\n}}\n"
+            "table netdev cut{number} {{ chain in {{ type filter hook ingress device \
+             \"{device}\" priority 0; {condition} drop; }}\n\
+             }}\n"
         ));
     }
 

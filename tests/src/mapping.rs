@@ -1,7 +1,7 @@
 //! An application that stores records through shared mappings and never flushes them.
 //!
-//! Closing any descriptor of a FUSE file writes its dirty pages back. A test must therefore not open
-//! the files on the mount while it relies on their pages being dirty.
+//! Closing any descriptor of a FUSE file writes its dirty pages back. A test must therefore not
+//! open the files on the mount while it relies on their pages being dirty.
 
 use crate::engine::{DEFAULT_TIMEOUT, wait_for};
 use crate::hosts::Host;

@@ -201,6 +201,14 @@ impl Pair {
         self.secondary().wait_ready();
         self.wait_in_sync();
     }
+
+    /// Exchanges the two hosts, so that the next start reverses the roles. No engine may be
+    /// running.
+    pub fn exchange_hosts(&mut self) {
+        std::mem::swap(&mut self.a, &mut self.b);
+        std::mem::swap(&mut self.dir_a, &mut self.dir_b);
+        std::mem::swap(&mut self.link.first, &mut self.link.second);
+    }
 }
 
 /// Creates a key file with `understudy keygen` and checks that only root can read it. `n` only

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use testbed::sql::Shell;
 
 /// The statement that creates the table which the clients fill.
-pub const CREATE_TABLE: &str = "CREATE TABLE ledger (client INT NOT NULL, n INT NOT NULL, filler VARCHAR(200), PRIMARY KEY (client, n));";
+pub const CREATE_TABLE: &str = "CREATE TABLE ledger (client INT NOT NULL, n INT NOT NULL, filler \
+     VARCHAR(200), PRIMARY KEY (client, n));";
 /// A query that returns the row count and the highest row number of each client.
 pub const COUNT_ROWS: &str =
     "SELECT client, COUNT(*), MAX(n) FROM ledger GROUP BY client ORDER BY client;";

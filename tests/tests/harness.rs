@@ -25,8 +25,9 @@ fn can_connect(host: &Host, to: SocketAddr) -> bool {
 
 /// Starts a process that listens on all addresses of `host`.
 fn listen(host: &Host) -> std::process::Child {
-    let script = "use IO::Socket::INET; my $s = IO::Socket::INET->new(Listen => 9, LocalPort => 9000, ReuseAddr => 1) or die; \
-                 $| = 1; print \"up\\n\"; while (my $c = $s->accept) { close $c }";
+    let script = "use IO::Socket::INET; my $s = IO::Socket::INET->new(Listen => 9, LocalPort => \
+         9000, ReuseAddr => 1) or die; $| = 1; print \"up\\n\"; while (my $c = $s->accept) { \
+         close $c }";
     let mut child = host
         .command("perl")
         .args(["-e", script])

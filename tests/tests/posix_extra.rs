@@ -76,9 +76,16 @@ fn with_dir_pair(name: &str, body: fn(&DirPair)) {
 fn pjdfstest_passes() {
     with_dir_pair("pjdfstest", |dirs| {
         let config = dirs.host.dir.join("pjdfstest.toml");
-        let text = "[features]\nposix_fallocate = {}\nrename_ctime = {}\nutime_now = {}\nutimensat = {}\n\
-                     [settings]\nnaptime = 0.02\nallow_remount = false\n\
-                     [dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"]]\n";
+        let text = "[features]\n\
+             posix_fallocate = {}\n\
+             rename_ctime = {}\n\
+             utime_now = {}\n\
+             utimensat = {}\n\
+             [settings]\n\
+             naptime = 0.02\n\
+             allow_remount = false\n\
+             [dummy_auth]\n\
+             entries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"]]\n";
         fs::write(&config, text).unwrap();
         let (test, config) = (tool("pjdfstest"), config.to_string_lossy().into_owned());
         // Use a short path, because socket paths are limited to 108 bytes.
@@ -105,8 +112,18 @@ fn pjdfstest_passes() {
 fn fsx_passes() {
     with_dir_pair("fsx", |dirs| {
         let config = dirs.host.dir.join("fsx.toml");
-        let weights = "close_open = 1\ninvalidate = 1\nmapread = 5\nmapwrite = 8\nread = 10\nwrite = 10\ntruncate = 3\n\
-                       fsync = 0.2\nposix_fallocate = 2\npunch_hole = 3\nsendfile = 2\ncopy_file_range = 3\n";
+        let weights = "close_open = 1\n\
+             invalidate = 1\n\
+             mapread = 5\n\
+             mapwrite = 8\n\
+             read = 10\n\
+             write = 10\n\
+             truncate = 3\n\
+             fsync = 0.2\n\
+             posix_fallocate = 2\n\
+             punch_hole = 3\n\
+             sendfile = 2\n\
+             copy_file_range = 3\n";
         fs::write(&config, format!("flen = 1048576\n[weights]\n{weights}")).unwrap();
         let (file, config) = (
             dirs.mounted.join("file"),
@@ -142,9 +159,12 @@ fn owners_groups_and_acls_match() {
     with_dir_pair("owners", |dirs| {
         dirs.assert_same(&format!(
             "mkdir d g; chown 0:77 g; chmod 2775 g; chmod 777 d; umask 027\n\
-             {AS_USER} touch d/f g/f; {AS_USER} mkdir g/s; {AS_USER} mkfifo d/p; {AS_USER} ln -s t d/l\n\
-             setfacl -d -m u:99:rwx,g:88:rx d; {AS_USER} touch d/inherits; {AS_USER} mkdir d/inherits.d; getfacl -n d/*\n\
-             stat -c '%n %a %u %g %F' d/* g/*; {AS_USER} mknod d/null c 1 3; mknod d/zero c 1 5; head -c 3 d/zero | wc -c"
+             {AS_USER} touch d/f g/f; {AS_USER} mkdir g/s; {AS_USER} mkfifo d/p; {AS_USER} ln -s \
+             t d/l\n\
+             setfacl -d -m u:99:rwx,g:88:rx d; {AS_USER} touch d/inherits; {AS_USER} mkdir \
+             d/inherits.d; getfacl -n d/*\n\
+             stat -c '%n %a %u %g %F' d/* g/*; {AS_USER} mknod d/null c 1 3; mknod d/zero c 1 5; \
+             head -c 3 d/zero | wc -c"
         ));
     });
 }
@@ -167,7 +187,8 @@ fn set_id_bit_clearing_matches() {
                     "",
                 ] {
                     dirs.assert_same(&format!(
-                        "rm -f f; echo data > f; chown 1234:77 f; chmod {mode} f; {user} bash -c '{change}'; stat -c '%a %u %g' f"
+                        "rm -f f; echo data > f; chown 1234:77 f; chmod {mode} f; {user} bash -c \
+                         '{change}'; stat -c '%a %u %g' f"
                     ));
                 }
             }
@@ -180,9 +201,12 @@ fn set_id_bit_clearing_matches() {
 fn xattrs_and_their_permissions_match() {
     with_dir_pair("xattr", |dirs| {
         dirs.assert_same(&format!(
-            "echo > f; chmod 666 f; for n in user.a trusted.b security.c system.d bad; do setfattr -n $n -v 1 f; done\n\
-             getfattr -d -m - f; {AS_USER} getfattr -d -m - f; {AS_USER} setfattr -n trusted.x -v 1 f; ln -s f l; setfattr -h -n trusted.l -v 1 l\n\
-             getfattr -h -m - l; setfattr -x user.a f; setfattr -x user.a f; setfattr -n user.big -v $(printf %70000s) f"
+            "echo > f; chmod 666 f; for n in user.a trusted.b security.c system.d bad; do \
+             setfattr -n $n -v 1 f; done\n\
+             getfattr -d -m - f; {AS_USER} getfattr -d -m - f; {AS_USER} setfattr -n trusted.x \
+             -v 1 f; ln -s f l; setfattr -h -n trusted.l -v 1 l\n\
+             getfattr -h -m - l; setfattr -x user.a f; setfattr -x user.a f; setfattr -n \
+             user.big -v $(printf %70000s) f"
         ));
     });
 }
@@ -193,11 +217,17 @@ fn inode_flags_are_enforced() {
         // Normalise the messages, because the mount rejects the first change where a plain
         // directory rejects the open.
         dirs.assert_same(
-            "{ echo data > f; chattr +i f; rm -f f; mv f g; ln f g; chmod 600 f; touch f; truncate -s 0 f; cat f; chattr -i f\n\
-             chattr +a f; echo more >> f; truncate -s 0 f; rm -f f; cat f; chattr -a f; lsattr f | cut -c1-10; rm f\n\
-             mkdir d; touch d/x; chattr +i d; touch d/y; rm -f d/x; chattr -i d; rm -r d; } 2>&1 | sed 's/:.*: Operation/: Operation/'",
+            "{ echo data > f; chattr +i f; rm -f f; mv f g; ln f g; chmod 600 f; touch f; \
+             truncate -s 0 f; cat f; chattr -i f\n\
+             chattr +a f; echo more >> f; truncate -s 0 f; rm -f f; cat f; chattr -a f; lsattr f \
+             | cut -c1-10; rm f\n\
+             mkdir d; touch d/x; chattr +i d; touch d/y; rm -f d/x; chattr -i d; rm -r d; } 2>&1 \
+             | sed 's/:.*: Operation/: Operation/'",
         );
-        dirs.assert_same("echo data > f; chattr +a f; perl -e 'open F, \"+<\", \"f\"; syswrite F, \"X\"'; cat f; chattr -a f");
+        dirs.assert_same(
+            "echo data > f; chattr +a f; perl -e 'open F, \"+<\", \"f\"; syswrite F, \"X\"'; cat \
+             f; chattr -a f",
+        );
     });
 }
 
@@ -205,9 +235,12 @@ fn inode_flags_are_enforced() {
 fn unlinked_open_files_stay_usable() {
     with_dir_pair("orphans", |dirs| {
         dirs.assert_same(
-            "echo old > f; exec 3<>f; rm f; echo new >&3; cat /proc/self/fd/3; stat -L -c '%h %s %a' /proc/self/fd/3; chmod 640 /proc/self/fd/3\n\
-             stat -L -c %a /proc/self/fd/3; echo 1 > a; echo 2 > b; exec 4<b; mv a b; cat b - <&4\n\
-             mkdir d; cd d; rmdir ../d; ls; touch x; cd ..; mkfifo p; exec 5<>p; rm p; echo through >&5; read line <&5; echo $line",
+            "echo old > f; exec 3<>f; rm f; echo new >&3; cat /proc/self/fd/3; stat -L -c '%h %s \
+             %a' /proc/self/fd/3; chmod 640 /proc/self/fd/3\n\
+             stat -L -c %a /proc/self/fd/3; echo 1 > a; echo 2 > b; exec 4<b; mv a b; cat b - \
+             <&4\n\
+             mkdir d; cd d; rmdir ../d; ls; touch x; cd ..; mkfifo p; exec 5<>p; rm p; echo \
+             through >&5; read line <&5; echo $line",
         );
         // Removing a FIFO that no process has open must not block on its other end.
         dirs.assert_same("mkfifo p q; rm p; mv q r; rm r; mknod z b 7 200; rm z; ls");
@@ -238,8 +271,10 @@ fn engine_closes_removed_files() {
 fn times_are_exact_and_never_run_backwards() {
     with_dir_pair("times", |dirs| {
         dirs.assert_same(
-            "for t in 0 0.999999999 -1 -0.000000001 -1000000000.5 2147483648.5 10000000000; do touch -d @$t f; stat -c '%.9X %.9Y' f; done\n\
-             perl -e 'use Time::HiRes \"stat\"; open F, \"+>\", \"m\"; my $last = 0; for (1..3000) { $_ % 5 ? syswrite F, \"x\" : truncate F, $_;\n\
+            "for t in 0 0.999999999 -1 -0.000000001 -1000000000.5 2147483648.5 10000000000; do \
+             touch -d @$t f; stat -c '%.9X %.9Y' f; done\n\
+             perl -e 'use Time::HiRes \"stat\"; open F, \"+>\", \"m\"; my $last = 0; for \
+             (1..3000) { $_ % 5 ? syswrite F, \"x\" : truncate F, $_;\n\
              my $now = (stat F)[9]; print \"back\\n\" if $now < $last; $last = $now }'",
         );
     });
@@ -249,10 +284,15 @@ fn times_are_exact_and_never_run_backwards() {
 fn unusual_names_match() {
     with_dir_pair("names", |dirs| {
         dirs.assert_same(
-            "for n in $(printf %0255d 0) $(printf %0256d 0) $(printf %05000d 0) $'a b' $'a\\nb' $'\\xff\\xfe' ... -; do touch -- \"./$n\"; done; ls -b\n\
-             for i in $(seq 60); do mkdir $(printf %0250d 0); cd $(printf %0250d 0); done; echo deep > file; mv file file2; cat file2; cd /",
+            "for n in $(printf %0255d 0) $(printf %0256d 0) $(printf %05000d 0) $'a b' $'a\\nb' \
+             $'\\xff\\xfe' ... -; do touch -- \"./$n\"; done; ls -b\n\
+             for i in $(seq 60); do mkdir $(printf %0250d 0); cd $(printf %0250d 0); done; echo \
+             deep > file; mv file file2; cat file2; cd /",
         );
-        dirs.assert_same("mkdir r; touch r/x r/y; perl -e 'use Fcntl; print syscall(316, -100, \"r/x\", -100, \"r/y\", $_), \" \", $!+0, \"\\n\" for 1, 2, 3, 8, 4'; stat -c '%F %t %T %a' r/x");
+        dirs.assert_same(
+            "mkdir r; touch r/x r/y; perl -e 'use Fcntl; print syscall(316, -100, \"r/x\", -100, \
+             \"r/y\", $_), \" \", $!+0, \"\\n\" for 1, 2, 3, 8, 4'; stat -c '%F %t %T %a' r/x",
+        );
     });
 }
 
@@ -308,8 +348,10 @@ fn open_files_can_exceed_engine_descriptor_limit() {
         let mut engine = builder.spawn();
         engine.wait_ready();
         let script = format!(
-            "cd {}; perl -e 'for (1..900) {{ open my $f, \"+>\", \"f$_\" or die; syswrite $f, $_; push @f, $f }} unlink \"f$_\" for 1..100;\n\
-             for (1..900) {{ sysseek $f[$_-1], 0, 0; sysread $f[$_-1], my $got, 9; die \"$_: $got\" unless $got == $_ }}'",
+            "cd {}; perl -e 'for (1..900) {{ open my $f, \"+>\", \"f$_\" or die; syswrite $f, \
+             $_; push @f, $f }} unlink \"f$_\" for 1..100;\n\
+             for (1..900) {{ sysseek $f[$_-1], 0, 0; sysread $f[$_-1], my $got, 9; die \"$_: \
+             $got\" unless $got == $_ }}'",
             dir.display()
         );
         host.run(["bash", "-c", &script]);

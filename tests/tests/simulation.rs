@@ -32,7 +32,8 @@ fn no_history_violates_a_guarantee() {
         acknowledged += u64::from(outcome.acknowledged);
     }
     eprintln!(
-        "simulation: {} histories, {acknowledged} operations acknowledged, ready after at most {slowest} virtual ms, in {:.1} s",
+        "simulation: {} histories, {acknowledged} operations acknowledged, ready after at most \
+         {slowest} virtual ms, in {:.1} s",
         histories,
         started_at.elapsed().as_secs_f64()
     );

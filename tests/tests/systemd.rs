@@ -639,7 +639,8 @@ impl Machine {
 
     /// Asserts that the journal and the database log show no forced stop or crash recovery.
     fn assert_clean_logs(&self) {
-        let bad = "left-over process|destructive|systemd\\[[0-9]+\\]: .*timed out|SIGKILL|killing it|killing the remaining";
+        let bad = "left-over process|destructive|systemd\\[[0-9]+\\]: .*timed \
+             out|SIGKILL|killing it|killing the remaining";
         let journal = self.run(&format!("journalctl --no-pager | grep -E '{bad}' || :"));
         let database =
             self.run("grep -E 'interrupted|not properly shut down' /var/log/postgresql/*.log || :");

@@ -73,7 +73,8 @@ fn measure() -> ExitCode {
     let mut missed = false;
     let _ = writeln!(
         out,
-        "milliseconds: median and maximum of {rounds} rounds; target: always reachable within {} ms after acquire returns",
+        "milliseconds: median and maximum of {rounds} rounds; target: always reachable within {} \
+         ms after acquire returns",
         TARGET.as_millis()
     );
     for old_state in [

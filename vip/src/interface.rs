@@ -59,7 +59,8 @@ pub struct Snapshot {
 pub enum FindError {
     /// No interface is in the address's network.
     #[error(
-        "no interface of this node has an address in that network; assign one, or specify the interface"
+        "no interface of this node has an address in that network; assign one, or specify the \
+         interface"
     )]
     NoMatch,
     /// The only matching interfaces are down.

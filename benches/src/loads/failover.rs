@@ -76,7 +76,8 @@ const fn target_at_most(event: usize, max_seconds: f64) -> Aim {
 
 impl Load for Failover {
     fn description(&self) -> &'static str {
-        "the interruption that clients see for each kind of failure, with two hosts, a witness and a virtual address; no acknowledged write may be lost"
+        "the interruption that clients see for each kind of failure, with two hosts, a witness \
+         and a virtual address; no acknowledged write may be lost"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -476,7 +477,8 @@ pub struct Together {
 
 impl Load for Together {
     fn description(&self) -> &'static str {
-        "32 writing modules, each with an application and an address, fail over together; no acknowledged write may be lost"
+        "32 writing modules, each with an application and an address, fail over together; no \
+         acknowledged write may be lost"
     }
 
     fn metrics(&self) -> &'static [Metric] {

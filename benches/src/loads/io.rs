@@ -246,7 +246,8 @@ pub struct Fdatasync {
 
 impl Load for Fdatasync {
     fn description(&self) -> &'static str {
-        "4 KiB overwrite + fdatasync; raw: the same on two files in parallel (its `write` is a plain TCP echo)"
+        "4 KiB overwrite + fdatasync; raw: the same on two files in parallel (its `write` is a \
+         plain TCP echo)"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -422,7 +423,8 @@ pub struct Rtt {
 
 impl Load for Rtt {
     fn description(&self) -> &'static str {
-        "random 4 KiB overwrites, one job, with round trips of 0, 1, 2 and 5 ms; raw: a plain TCP echo through the same relay"
+        "random 4 KiB overwrites, one job, with round trips of 0, 1, 2 and 5 ms; raw: a plain \
+         TCP echo through the same relay"
     }
 
     fn metrics(&self) -> &'static [Metric] {

@@ -43,9 +43,11 @@ impl Pgbench {
 impl Load for Pgbench {
     fn description(&self) -> &'static str {
         if self.with_delay {
-            "mean pgbench transaction latency with round trips of 0, 1, 2 and 5 ms; floor: fsync at 0 ms + one round trip"
+            "mean pgbench transaction latency with round trips of 0, 1, 2 and 5 ms; floor: fsync \
+             at 0 ms + one round trip"
         } else {
-            "pgbench, 4 clients, scale 10; peer: PostgreSQL's own synchronous streaming replication"
+            "pgbench, 4 clients, scale 10; peer: PostgreSQL's own synchronous streaming \
+             replication"
         }
     }
 

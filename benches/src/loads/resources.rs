@@ -133,7 +133,8 @@ pub struct Memory;
 
 impl Load for Memory {
     fn description(&self) -> &'static str {
-        "resident memory of each engine after 4 KiB and 1 MiB writes, after creating and listing 500,000 files, and at its peak"
+        "resident memory of each engine after 4 KiB and 1 MiB writes, after creating and listing \
+         500,000 files, and at its peak"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -253,7 +254,8 @@ pub struct Tracking;
 
 impl Load for Tracking {
     fn description(&self) -> &'static str {
-        "synchronous writes of the activity log; time for chmod of and writes to 100,000 cold files, relative to a second pass when all are marked dirty"
+        "synchronous writes of the activity log; time for chmod of and writes to 100,000 cold \
+         files, relative to a second pass when all are marked dirty"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -436,7 +438,8 @@ pub struct Idle {
 
 impl Load for Idle {
     fn description(&self) -> &'static str {
-        "100 idle mirror modules on a pair: startup time, and CPU and memory use of the daemon and engines"
+        "100 idle mirror modules on a pair: startup time, and CPU and memory use of the daemon \
+         and engines"
     }
 
     fn metrics(&self) -> &'static [Metric] {

@@ -55,7 +55,8 @@ pub struct Resync;
 
 impl Load for Resync {
     fn description(&self) -> &'static str {
-        "resync after 1,000 of many 4 KiB files were overwritten while the secondary was down; --quick omits the largest tree"
+        "resync after 1,000 of many 4 KiB files were overwritten while the secondary was down; \
+         --quick omits the largest tree"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -261,7 +262,8 @@ pub struct Rename;
 
 impl Load for Rename {
     fn description(&self) -> &'static str {
-        "resync after a directory of 100,000 files and a 10 GiB file were renamed while the secondary was down"
+        "resync after a directory of 100,000 files and a 10 GiB file were renamed while the \
+         secondary was down"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -353,7 +355,8 @@ pub struct Returns;
 
 impl Load for Returns {
     fn description(&self) -> &'static str {
-        "resync with cold caches after 1,000 of 1,000,000 files of 4 KiB were overwritten while degraded"
+        "resync with cold caches after 1,000 of 1,000,000 files of 4 KiB were overwritten while \
+         degraded"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -471,7 +474,8 @@ pub struct Sparse;
 
 impl Load for Sparse {
     fn description(&self) -> &'static str {
-        "resync after 1,000 blocks of a 4 TB sparse file were overwritten while the secondary was down; then after 2 GiB of a dense file"
+        "resync after 1,000 blocks of a 4 TB sparse file were overwritten while the secondary \
+         was down; then after 2 GiB of a dense file"
     }
 
     fn metrics(&self) -> &'static [Metric] {

@@ -30,7 +30,8 @@ pub struct FirstCopy;
 
 impl Load for FirstCopy {
     fn description(&self) -> &'static str {
-        "first copy of 100,000 files of 4 KiB and of one 4 GiB file; peer: rsync -a; raw: the slower of network and disk"
+        "first copy of 100,000 files of 4 KiB and of one 4 GiB file; peer: rsync -a; raw: the \
+         slower of network and disk"
     }
 
     fn metrics(&self) -> &'static [Metric] {

@@ -29,7 +29,8 @@ pub struct Tree {
 
 impl Load for Tree {
     fn description(&self) -> &'static str {
-        "a tar archive of small files (0 to 16 KiB, 50 per directory) is unpacked, walked with a stat of each file, and removed"
+        "a tar archive of small files (0 to 16 KiB, 50 per directory) is unpacked, walked with a \
+         stat of each file, and removed"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -157,7 +158,8 @@ pub struct Create {
 
 impl Load for Create {
     fn description(&self) -> &'static str {
-        "4 KiB files are created in a new directory and then removed; raw: network round trips (2 and 1)"
+        "4 KiB files are created in a new directory and then removed; raw: network round trips \
+         (2 and 1)"
     }
 
     fn metrics(&self) -> &'static [Metric] {

@@ -22,7 +22,8 @@ pub struct Verify;
 
 impl Load for Verify {
     fn description(&self) -> &'static str {
-        "`understudy verify` of 50,000 files of 4 KiB and one 2 GiB file, with cold caches; peer: b3sum of both trees concurrently"
+        "`understudy verify` of 50,000 files of 4 KiB and one 2 GiB file, with cold caches; \
+         peer: b3sum of both trees concurrently"
     }
 
     fn metrics(&self) -> &'static [Metric] {

@@ -78,7 +78,8 @@ pub struct MountArgs {
     /// Keep the CPU awake while replicating, for lower latency at the cost of more power
     #[arg(long)]
     pub low_latency: bool,
-    /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the kernel refuses it, or `plain`
+    /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the
+    /// kernel refuses it, or `plain`
     #[arg(long, value_name = "NAME", default_value = "io_uring")]
     pub transport: Transport,
     /// Allow idmapped mounts of the directory, for containers with user namespaces (requires Linux
@@ -123,7 +124,8 @@ pub struct ReceiveArgs {
     /// the primary is refused
     #[arg(long)]
     pub discard_local: bool,
-    /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the kernel refuses it, or `plain`
+    /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the
+    /// kernel refuses it, or `plain`
     #[arg(long, value_name = "NAME", default_value = "io_uring")]
     pub transport: Transport,
     /// Size limit for the pre-resync snapshot, or 0 to take none [default: half of the free space]

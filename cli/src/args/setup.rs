@@ -292,7 +292,8 @@ pub struct ImportOptions {
 
 #[derive(Clone, Debug, Args)]
 pub struct SafekitArgs {
-    /// userconfig.xml, or the module's directory: /opt/safekit/modules/NAME, or an unpacked NAME.safe
+    /// userconfig.xml, or the module's directory: /opt/safekit/modules/NAME, or an unpacked
+    /// NAME.safe
     #[arg(value_name = "PATH")]
     pub path: PathBuf,
     /// SafeKit's cluster.xml, which provides the node names and addresses

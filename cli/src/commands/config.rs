@@ -406,7 +406,12 @@ pub fn notify(args: &NotifyArgs, global: &Global) -> EngineResult {
 mod tests {
     use super::*;
 
-    const CLUSTER: &str = "schema = 1\nname = \"c\"\nkey_file = \"k\"\n[[node]]\nname = \"a\"\naddresses = [\"203.0.113.1\"]\n";
+    const CLUSTER: &str = "schema = 1\n\
+         name = \"c\"\n\
+         key_file = \"k\"\n\
+         [[node]]\n\
+         name = \"a\"\n\
+         addresses = [\"203.0.113.1\"]\n";
     const MODULE: &str = "schema = 1\nkind = \"service\"\nnodes = [\"a\"]\n";
 
     fn config_dir(cluster: &str, module: &str) -> tempfile::TempDir {

@@ -319,7 +319,8 @@ fn write_and_report(
             None => "not checked: there is no cluster.toml yet; create one with `understudy init`"
                 .to_owned(),
             Some([]) => format!(
-                "next: {first}`understudy config push`; once the old system has stopped the service, `understudy {start}`"
+                "next: {first}`understudy config push`; once the old system has stopped the \
+                 service, `understudy {start}`"
             ),
             Some(problems) => problems
                 .iter()

@@ -252,7 +252,10 @@ fn imports_keepalived_instance() {
     let file = example_path("keepalived.conf");
     let ambiguous_error = import_error(&["keepalived", &file]);
     assert!(
-        ambiguous_error.contains("several instances: edge, spare; each becomes a separate module: select one with --instance edge"),
+        ambiguous_error.contains(
+            "several instances: edge, spare; each becomes a separate module: select one with \
+             --instance edge"
+        ),
         "{ambiguous_error}"
     );
     import(
@@ -380,7 +383,8 @@ fn invalid_input_produces_clear_error() {
         fs::write(&path, bytes).expect("written");
         import_error(&["safekit", &path.display().to_string(), "--name", "m"])
     };
-    let entities = "<!DOCTYPE safe [<!ENTITY a \"aaaa\"><!ENTITY b \"&a;&a;&a;&a;\">]><safe><service mode=\"&b;\"/></safe>";
+    let entities = "<!DOCTYPE safe [<!ENTITY a \"aaaa\"><!ENTITY b \
+         \"&a;&a;&a;&a;\">]><safe><service mode=\"&b;\"/></safe>";
     assert!(error_for(entities.as_bytes()).contains("defines entities"));
     assert!(
         error_for(b"<safe><service mode=\"mirror\"></safe>")

@@ -39,7 +39,8 @@ pub fn run(args: &KeptArgs, global: &Global) -> EngineResult {
         _ => Err(Failure::new(
             FailureKind::Usage,
             "invalid arguments",
-            "`kept` takes a replica name, followed by `remove ID`, `export ID DIR`, `restore` or `waive`",
+            "`kept` takes a replica name, followed by `remove ID`, `export ID DIR`, `restore` or \
+             `waive`",
             "see `understudy kept --help`",
         )),
     }
@@ -147,7 +148,8 @@ fn select_holders(
         return Err(match name {
             Some(name) => {
                 let hint = format!(
-                    "start it, or inspect .understudy/kept in its directories; `understudy status {name}` shows its state"
+                    "start it, or inspect .understudy/kept in its directories; `understudy \
+                     status {name}` shows its state"
                 );
                 Failure::new(
                     FailureKind::Refused,
@@ -161,7 +163,8 @@ fn select_holders(
                     "no replica is running on this node (no control socket in {})",
                     global.run.display()
                 );
-                let hint = "start one with `understudy start`, `understudy mount` or `understudy receive`, or pass the correct --run directory";
+                let hint = "start one with `understudy start`, `understudy mount` or `understudy \
+                     receive`, or pass the correct --run directory";
                 Failure::new(
                     FailureKind::Unreachable,
                     "cannot list conflict copies",
@@ -271,7 +274,9 @@ fn restore(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
             render::format_bytes(restored.bytes),
         );
         output::line(&format!(
-            "{name} was restored to its pre-resync snapshot: {names} names, {objects} objects and {bytes} of content. The data is outdated; to serve it, run `understudy promote {name} --accept outdated`"
+            "{name} was restored to its pre-resync snapshot: {names} names, {objects} objects \
+             and {bytes} of content. The data is outdated; to serve it, run `understudy promote \
+             {name} --accept outdated`"
         ));
         if restored.crash_consistent {
             output::line(&format!("The restored data is {CRASH_CONSISTENT}."));
@@ -317,7 +322,8 @@ fn waive(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
                 output::text(&render::data_at_risk(node, data));
             }
             output::line(&format!(
-                "the resync of {name} would discard the data that only {node} has; nothing was changed"
+                "the resync of {name} would discard the data that only {node} has; nothing was \
+                 changed"
             ));
         } else {
             output::line(&format!(
@@ -439,9 +445,11 @@ fn export(name: Option<&str>, id: &str, destination: &str, global: &Global) -> E
     }
     let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
     let contents = if response.whole {
-        "the complete directory tree: an application can be started on it, using a different address and port than the live instance"
+        "the complete directory tree: an application can be started on it, using a different \
+         address and port than the live instance"
     } else {
-        "only the files that had changed: individual files can be used, but a database cannot be started on it"
+        "only the files that had changed: individual files can be used, but a database cannot be \
+         started on it"
     };
     output::line(&output::one_line(&format!(
         "{}{location} contains {contents}",

@@ -39,7 +39,8 @@ pub fn sync(args: &SyncArgs, global: &Global) -> EngineResult {
         );
     } else if nodes < 2 {
         crate::stream::line(
-            "understudy: warning: only this node was flushed, because no secondary is in sync; see `understudy status`",
+            "understudy: warning: only this node was flushed, because no secondary is in sync; \
+             see `understudy status`",
         );
     } else {
         output::line(&format!(
@@ -203,7 +204,8 @@ pub fn release(args: &ReleaseArgs, global: &Global) -> EngineResult {
     }
     if let Some(name) = managed_module.filter(|_| !records.is_empty()) {
         let reason = format!("the daemon on this node still manages {name}");
-        let hint = "run `systemctl stop understudy` first; to release only one module, remove its configuration directory and run `understudy reload`";
+        let hint = "run `systemctl stop understudy` first; to release only one module, remove \
+             its configuration directory and run `understudy reload`";
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot release the directories",
@@ -270,7 +272,8 @@ fn ensure_not_running(
                 if is_running_here(module) {
                     let (name, node) = (&module.name, &cluster.node);
                     let hint = format!(
-                        "run `understudy stop {name} --node {node}` (the other node takes over if it can), or `understudy stop {name}` to stop it on all nodes"
+                        "run `understudy stop {name} --node {node}` (the other node takes over \
+                         if it can), or `understudy stop {name}` to stop it on all nodes"
                     );
                     return refuse(name, hint);
                 }
@@ -296,7 +299,8 @@ fn ensure_not_running(
     match running.iter().find(|name| is_selected(name)) {
         None => Ok(managed_module),
         Some(name) => {
-            let hint = "run `systemctl start understudy` and then `understudy stop`, or terminate its `understudy mount` or `receive` process";
+            let hint = "run `systemctl start understudy` and then `understudy stop`, or \
+                 terminate its `understudy mount` or `receive` process";
             refuse(name.split(':').next().unwrap_or(name), hint.into())
         }
     }

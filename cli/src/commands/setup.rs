@@ -202,7 +202,11 @@ pub fn invite(args: &InviteArgs, global: &Global) -> EngineResult {
                 "other machine"
             };
             format!(
-                "on the {machine}, run as root:\n\n  {command}\n\nThe code is valid for one machine and expires in ten minutes. Waiting for the machine to join; press Ctrl-C to cancel the invitation."
+                "on the {machine}, run as root:\n\
+                 \n  {command}\n\
+                 \n\
+                 The code is valid for one machine and expires in ten minutes. Waiting for the \
+                 machine to join; press Ctrl-C to cancel the invitation."
             )
         },
     );
@@ -259,13 +263,15 @@ fn next_step_hint(
     };
     if witness && has_other_nodes {
         format!(
-            "{daemon}run `understudy invite` for each other node, which must join again with --replace to receive the witness key"
+            "{daemon}run `understudy invite` for each other node, which must join again with \
+             --replace to receive the witness key"
         )
     } else if witness {
         format!("{daemon}run `understudy invite` for the second server")
     } else {
         format!(
-            "{daemon}create a module, for example `understudy module create pg --from postgresql --set address=IP/LENGTH`"
+            "{daemon}create a module, for example `understudy module create pg --from postgresql \
+             --set address=IP/LENGTH`"
         )
     }
 }
@@ -288,7 +294,8 @@ pub fn join(args: &JoinArgs, global: &Global) -> EngineResult {
                 ""
             };
             let text = format!(
-                "this machine is node {name} of the cluster {cluster}; its key and its configuration are in {}{next}",
+                "this machine is node {name} of the cluster {cluster}; its key and its \
+                 configuration are in {}{next}",
                 global.config.display()
             );
             (
@@ -338,7 +345,8 @@ pub fn console(args: &ConsoleArgs, global: &Global) -> EngineResult {
                     .read_dir()
                     .is_ok_and(|mut keys| keys.next().is_some()) =>
         {
-            let hint = "run this command on a node of the cluster; to add this machine to another cluster, use `understudy join` or `understudy init`";
+            let hint = "run this command on a node of the cluster; to add this machine to \
+                 another cluster, use `understudy join` or `understudy init`";
             Err(Failure::new(
                 FailureKind::Refused,
                 "this machine has no console",
@@ -359,15 +367,21 @@ fn print_link(link: &ConsoleLink, global: &Global) {
     }
     output::line(&link.url);
     output::line(
-        "\nThe link can be used once and expires in ten minutes. The browser shows a warning because it does not trust this cluster yet. Check that",
+        "\n\
+         The link can be used once and expires in ten minutes. The browser shows a warning \
+         because it does not trust this cluster yet. Check that",
     );
     output::line(&format!(
         "the certificate's SHA-256 fingerprint is {}",
         link.fingerprint
     ));
     output::line(&match link.authority.as_str() {
-        "" => "This server is not set up yet; open the link to set it up. Leave this command running: Ctrl-C stops the setup page.".to_owned(),
-        authority => format!("Import {authority} into the browser to trust all servers of the cluster."),
+        "" => "This server is not set up yet; open the link to set it up. Leave this command \
+             running: Ctrl-C stops the setup page."
+            .to_owned(),
+        authority => {
+            format!("Import {authority} into the browser to trust all servers of the cluster.")
+        }
     });
 }
 
@@ -470,10 +484,12 @@ fn format_replace_response(response: &NodeReplaceResponse) -> Vec<String> {
     let name = &response.node;
     let first = match response.dry_run {
         true => format!(
-            "{name} would be replaced: its old server would be rejected, and the new one would receive a full copy"
+            "{name} would be replaced: its old server would be rejected, and the new one would \
+             receive a full copy"
         ),
         false => format!(
-            "{name} is replaced: its old server is rejected from now on, and the new one will receive a full copy"
+            "{name} is replaced: its old server is rejected from now on, and the new one will \
+             receive a full copy"
         ),
     };
     let mut lines = vec![first];
@@ -492,8 +508,10 @@ fn format_replace_response(response: &NodeReplaceResponse) -> Vec<String> {
         ));
     }
     if !response.dry_run {
-        lines
-            .push(format!("on the new server: install understudy, copy this node's configuration to it, and start the daemon as {name}"));
+        lines.push(format!(
+            "on the new server: install understudy, copy this node's configuration to it, and \
+             start the daemon as {name}"
+        ));
     }
     lines
 }

@@ -235,7 +235,8 @@ fn nothing_running(run_dir: &Path) -> Failure {
             "no daemon or replica is running on this node (no control socket in {})",
             run_dir.display()
         ),
-        "start the daemon with `systemctl start understudy`, or a replica with `understudy mount` or `understudy receive`, or specify the correct --run directory",
+        "start the daemon with `systemctl start understudy`, or a replica with `understudy \
+         mount` or `understudy receive`, or specify the correct --run directory",
     )
 }
 
@@ -402,10 +403,9 @@ pub fn farm(args: &FarmArgs, global: &Global) -> EngineResult {
 fn describe_assignment(rule: &ClientAssignment) -> String {
     let server = match &rule.server {
         Some(server) => format!("goes to {server}"),
-        None => {
-            "goes to no server: none is serving, or the rule depends on the client's port and none was given"
-                .into()
-        }
+        None => "goes to no server: none is serving, or the rule depends on the client's port and \
+             none was given"
+            .into(),
     };
     format!("{} ({} {}): {server}", rule.rule, rule.protocol, rule.port)
 }

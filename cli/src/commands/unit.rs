@@ -49,7 +49,8 @@ pub fn propose(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
     let unit = query_unit(name).map_err(|reason| {
         fail(
             reason,
-            "see `systemctl list-units --type=service`, and run this command on the server where the application runs",
+            "see `systemctl list-units --type=service`, and run this command on the server where \
+             the application runs",
         )
     })?;
     let facts = inspect(unit);
@@ -59,15 +60,20 @@ pub fn propose(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
         fail(reason.to_owned(), hint)
     })?;
     for other in other_users(&facts.unit, &proposal.directories) {
-        proposal.unknown.push(format!("whether {other}, which uses the same directories, may be terminated whenever the module leaves a server"));
+        proposal.unknown.push(format!(
+            "whether {other}, which uses the same directories, may be terminated whenever the \
+             module leaves a server"
+        ));
     }
     for (key, value) in &proposal.values {
         values.entry(key.clone()).or_insert_with(|| value.clone());
     }
     if !values.contains_key("address") {
-        proposal
-            .unknown
-            .push("which address clients should use: --set address=IP/LENGTH adds one that moves with the application".into());
+        proposal.unknown.push(
+            "which address clients should use: --set address=IP/LENGTH adds one that moves with \
+             the application"
+                .into(),
+        );
     }
     Ok(proposal)
 }

@@ -260,7 +260,15 @@ mod tests {
 
     #[test]
     fn only_closed_connections_are_compared() {
-        let record = "H 0 node1\nS 0 0 slot 0 1 x\nH 1 node1\nA 0 0 5\nS 1 0 slot 0 1 y\nS 0 1 slot 0 1 z\nX 0\nA 1 0 7\nX 1";
+        let record = "H 0 node1\n\
+             S 0 0 slot 0 1 x\n\
+             H 1 node1\n\
+             A 0 0 5\n\
+             S 1 0 slot 0 1 y\n\
+             S 0 1 slot 0 1 z\n\
+             X 0\n\
+             A 1 0 7\n\
+             X 1";
         assert_eq!(
             closed_connections(record),
             "H 0 node1\nS 0 0 slot 0 1 x\nA 0 0 5\nS 0 1 slot 0 1 z\nX 0\n"

@@ -141,8 +141,18 @@ fn ledger_module(places: &DemoPaths) -> String {
     let listen = format!("{}:{LEDGER_PORT}", hosts::VIRTUAL_IP);
     let ledger = places.data.join("ledger");
     format!(
-        "schema = 1\nkind = \"mirror\"\nnodes = [\"node1\", \"node2\"]\n\n[[replicate]]\ndirectory = {:?}\n\n\
-         [[virtual_ip]]\naddress = \"{}/24\"\n\n[application]\nrun = [{:?}, \"demo-part\", \"serve\", {:?}, \"--listen\", \"{listen}\"]\n\
+        "schema = 1\n\
+         kind = \"mirror\"\n\
+         nodes = [\"node1\", \"node2\"]\n\
+         \n\
+         [[replicate]]\n\
+         directory = {:?}\n\
+         \n\
+         [[virtual_ip]]\n\
+         address = \"{}/24\"\n\
+         \n\
+         [application]\n\
+         run = [{:?}, \"demo-part\", \"serve\", {:?}, \"--listen\", \"{listen}\"]\n\
          stop_timeout = \"5s\"\n",
         places.data,
         hosts::VIRTUAL_IP,

@@ -112,7 +112,8 @@ pub fn check_rows(
                 findings.lost += 1;
                 findings.add_problem(|| {
                     format!(
-                        "transaction {} of worker {id} was acknowledged but is missing from the table",
+                        "transaction {} of worker {id} was acknowledged but is missing from the \
+                         table",
                         done.n
                     )
                 });
@@ -561,7 +562,13 @@ mod tests {
     fn control_a_lost_transaction_is_found() {
         let digest = "0".repeat(32);
         let record = format!(
-            "H 0 node1\nS 0 0 transaction 0 0 {digest}\nA 0 0 5\nS 0 1 transaction 0 0 {digest}\nA 0 1 5\nS 0 2 transaction 0 0 {digest}\nX 0\n"
+            "H 0 node1\n\
+             S 0 0 transaction 0 0 {digest}\n\
+             A 0 0 5\n\
+             S 0 1 transaction 0 0 {digest}\n\
+             A 0 1 5\n\
+             S 0 2 transaction 0 0 {digest}\n\
+             X 0\n"
         );
         let compare = |table_rows: &[(u32, u64)]| {
             let mut findings = Findings::default();

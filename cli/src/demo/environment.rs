@@ -222,10 +222,18 @@ fn cluster_toml(profile: &str) -> String {
         )
     };
     let quorum = format!(
-        "[quorum]\nkind = \"witness\"\naddress = \"{WITNESS_ADDRESS}\"\nkey_file = \"witness.key\"\n"
+        "[quorum]\n\
+         kind = \"witness\"\n\
+         address = \"{WITNESS_ADDRESS}\"\n\
+         key_file = \"witness.key\"\n"
     );
     format!(
-        "schema = 1\nname = \"demo\"\nkey_file = \"cluster.key\"\nprofile = \"{profile}\"\n\n{}{}{quorum}",
+        "schema = 1\n\
+         name = \"demo\"\n\
+         key_file = \"cluster.key\"\n\
+         profile = \"{profile}\"\n\
+         \n\
+         {}{}{quorum}",
         node(0),
         node(1)
     )
@@ -237,6 +245,7 @@ pub fn guarantee_violated(summary: &str, cause: impl Into<String>) -> Failure {
         FailureKind::Failed,
         summary,
         cause,
-        "this is a bug, please report it; `understudy demo --keep` preserves everything for inspection",
+        "this is a bug, please report it; `understudy demo --keep` preserves everything for \
+         inspection",
     )
 }

@@ -137,7 +137,13 @@ impl DemoOutput {
         let overwritten = findings.found - findings.present;
         if overwritten > 0 {
             let (present, overwritten) = (thousands(findings.present), thousands(overwritten));
-            self.print_step("", format!("{present} are present byte for byte, {overwritten} were overwritten by later operations"));
+            self.print_step(
+                "",
+                format!(
+                    "{present} are present byte for byte, {overwritten} were overwritten by \
+                     later operations"
+                ),
+            );
         }
         if !findings.in_flight.is_empty() {
             self.print_step(
@@ -176,7 +182,13 @@ impl DemoOutput {
     }
 }
 
-const LIMITATIONS: &str = "\nLimits of this demo: it ran on one machine with one disk and one kernel, so the latencies (especially of\nfdatasync) differ from those of two servers. The host failure was a SIGKILL, not a power cut.\nTo do the same with PostgreSQL on two servers, node1 (10.0.0.1) and node2 (10.0.0.2), run as root:";
+const LIMITATIONS: &str = "\n\
+     Limits of this demo: it ran on one machine with one disk and one kernel, so the latencies \
+     (especially of\n\
+     fdatasync) differ from those of two servers. The host failure was a SIGKILL, not a power \
+     cut.\n\
+     To do the same with PostgreSQL on two servers, node1 (10.0.0.1) and node2 (10.0.0.2), run \
+     as root:";
 /// The commands must match README.md and docs/operations.md exactly. A test checks this.
 const SETUP_COMMANDS: &[(&str, &str)] = &[
     ("both", "systemctl disable --now postgresql"),
@@ -185,12 +197,15 @@ const SETUP_COMMANDS: &[(&str, &str)] = &[
     ("node2", "understudy join 10.0.0.1 CODE"),
     (
         "node1",
-        "understudy module create pg --from postgresql --set address=10.0.0.100/24 --set clients=10.0.0.0/24",
+        "understudy module create pg --from postgresql --set address=10.0.0.100/24 --set \
+         clients=10.0.0.0/24",
     ),
     ("node1", "understudy config push"),
     ("node1", "understudy promote pg --accept first"),
 ];
-const NEXT_STEPS: &str = "Then power off node1. For other applications, see `understudy module templates`. To add a witness that\nprevents split brain, as in this demo, run `understudy invite --witness`.";
+const NEXT_STEPS: &str = "Then power off node1. For other applications, see `understudy module \
+     templates`. To add a witness that\n\
+     prevents split brain, as in this demo, run `understudy invite --witness`.";
 
 /// Formats a duration in whole milliseconds.
 pub fn milliseconds(time: Duration) -> String {

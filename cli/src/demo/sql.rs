@@ -30,7 +30,8 @@ pub enum Database {
 }
 
 /// The statement that creates the table to which clients write.
-const CREATE_TABLE: &str = "CREATE TABLE ledger (worker integer NOT NULL, n bigint NOT NULL, said varchar(64) NOT NULL, PRIMARY KEY (worker, n))";
+const CREATE_TABLE: &str = "CREATE TABLE ledger (worker integer NOT NULL, n bigint NOT NULL, \
+     said varchar(64) NOT NULL, PRIMARY KEY (worker, n))";
 
 impl Database {
     pub fn from_name(name: &str) -> Option<Database> {
@@ -214,7 +215,9 @@ pub fn create_database(stage: &DemoEnv, database: Database) -> EngineResult {
                 .args(["-A", "trust", "--locale=C.UTF-8", "--no-sync", "-D"])
                 .arg(data);
             run_checked(&mut command, "", "cannot create a PostgreSQL database")?;
-            let settings = "listen_addresses = '*'\nshared_buffers = 32MB\nunix_socket_directories = '/run/postgresql'\n";
+            let settings = "listen_addresses = '*'\n\
+                 shared_buffers = 32MB\n\
+                 unix_socket_directories = '/run/postgresql'\n";
             for (file, addition) in [
                 ("postgresql.conf", settings),
                 ("pg_hba.conf", "host all all 10.99.2.0/24 trust\n"),
@@ -249,7 +252,13 @@ pub fn create_database(stage: &DemoEnv, database: Database) -> EngineResult {
             )?;
             let user = "CREATE USER demo@'10.99.2.%' IDENTIFIED BY 'demo'";
             let text = format!(
-                "CREATE DATABASE demo;\nUSE demo;\n{CREATE_TABLE} ENGINE=InnoDB;\nUSE mysql;\nFLUSH PRIVILEGES;\n{user};\nGRANT ALL ON demo.* TO demo@'10.99.2.%';\n"
+                "CREATE DATABASE demo;\n\
+                 USE demo;\n\
+                 {CREATE_TABLE} ENGINE=InnoDB;\n\
+                 USE mysql;\n\
+                 FLUSH PRIVILEGES;\n\
+                 {user};\n\
+                 GRANT ALL ON demo.* TO demo@'10.99.2.%';\n"
             );
             run_checked(
                 command_in(host, "mariadbd").args([

@@ -82,7 +82,9 @@ pub fn import_module(
     };
     let mut draft = Draft::new(kind, site.select_nodes(kind)?);
     if kind == ModuleKind::Service {
-        let text = "keepalived moved the address between servers, but this module stays on one. Import it again with `--directory DIR` to create a mirror that fails over with the contents of DIR. An empty directory is enough";
+        let text = "keepalived moved the address between servers, but this module stays on one. \
+             Import it again with `--directory DIR` to create a mirror that fails over with the \
+             contents of DIR. An empty directory is enough";
         notes.todo(parts[0].line, unit, text);
     }
     for directory in &site.directories {
@@ -151,18 +153,28 @@ fn note_top_level(notes: &mut Notes, statement: &Statement) {
             }
         }
         "virtual_server" | "virtual_server_group" => {
-            let text = "it balances clients across servers. A module of kind `farm` does that without a separate load balancer; see docs/farm.md";
+            let text = "it balances clients across servers. A module of kind `farm` does that \
+                 without a separate load balancer; see docs/farm.md";
             notes.todo(line, keyword, text);
         }
         _ if keyword.starts_with("include") => {
             notes.todo(
                 line,
                 keyword,
-                format!("{} was not found: copy it next to the file, or paste its content into the file, and import again", statement.value()),
+                format!(
+                    "{} was not found: copy it next to the file, or paste its content into the \
+                     file, and import again",
+                    statement.value()
+                ),
             );
         }
         _ if keyword.starts_with(['$', '@']) => {
-            notes.todo(line, keyword, "definitions and conditions are not supported: expand them manually and import again");
+            notes.todo(
+                line,
+                keyword,
+                "definitions and conditions are not supported: expand them manually and import \
+                 again",
+            );
         }
         _ => notes.todo(line, keyword, NOT_IMPORTED),
     }
@@ -297,7 +309,12 @@ impl<'a> InstanceReader<'a> {
                     );
                 }
                 "virtual_routes" | "virtual_rules" => {
-                    self.notes.todo(line, keyword, "they do not move with the address: add them in `start` and remove them in `stop`");
+                    self.notes.todo(
+                        line,
+                        keyword,
+                        "they do not move with the address: add them in `start` and remove them \
+                         in `stop`",
+                    );
                 }
                 "group" if part.keyword() == "vrrp_sync_group" => {}
                 "nopreempt" | "preempt_delay" => {}
@@ -439,7 +456,8 @@ impl<'a> InstanceReader<'a> {
             );
         } else if program.contains("/keepalived/") {
             let text = format!(
-                "{program} is needed on both nodes and may be removed with keepalived: move it into the module's directory, and change `{path}`"
+                "{program} is needed on both nodes and may be removed with keepalived: move it \
+                 into the module's directory, and change `{path}`"
             );
             self.notes.todo(statement.line, origin, text);
         }
@@ -476,7 +494,8 @@ impl<'a> InstanceReader<'a> {
             remote.clone()
         };
         let text = format!(
-            "preferred_node is {preferred}, because this is the file of {local} and its state is {}: check that this is correct",
+            "preferred_node is {preferred}, because this is the file of {local} and its state is \
+             {}: check that this is correct",
             state.value()
         );
         self.notes.info(state.line, "state", text);
@@ -518,7 +537,14 @@ impl<'a> InstanceReader<'a> {
                     self.add_script(path, statement, statement.value(), statement.keyword());
                 }
                 None => {
-                    self.notes.todo(0, path, format!("keepalived had no script for this: add the counterpart of the other script to `{path}`"));
+                    self.notes.todo(
+                        0,
+                        path,
+                        format!(
+                            "keepalived had no script for this: add the counterpart of the other \
+                             script to `{path}`"
+                        ),
+                    );
                     self.files.push(rendered_file(
                         path,
                         "#!/bin/sh\n# keepalived had no script for this.\n",

@@ -17,9 +17,9 @@ const HEADERS: [&str; 6] = ["NODE", "STATE", "DATA", "READY", "SINCE", "REASON"]
 
 /// Renders all modules, followed by the findings. `colours` enables terminal colours.
 pub fn cluster(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
-    let quorum = match status.quorum.description.as_str() {
-        "" | "nobody" => "no quorum".to_owned(),
-        description => format!("quorum: {description}"),
+    let quorum = match status.quorum.kind.as_str() {
+        "" | "none" => "no quorum".to_owned(),
+        _ => format!("quorum: {}", status.quorum.description),
     };
     let mut text = one_line(&format!(
         "cluster {}, seen from {}; {} nodes, {quorum}",
@@ -28,7 +28,9 @@ pub fn cluster(status: &ClusterStatus, now: SystemTime, colours: bool) -> String
         status.nodes.len()
     )) + "\n";
     if status.modules.is_empty() {
-        text += "\nno modules: create one with `understudy module create`, then run `understudy config push`\n";
+        text += "\n\
+             no modules: create one with `understudy module create`, then run `understudy config \
+             push`\n";
     }
     for module in &status.modules {
         text += "\n";

@@ -40,7 +40,13 @@ fn read(value: &Value) -> ClusterStatus {
 fn healthy_cluster_is_rendered() {
     assert_eq!(
         cluster(&read(&healthy()), now(), false),
-        "cluster shop, seen from alpha; 2 nodes, quorum: the witness\n\ndb  mirror  OK [in_sync]\n  db is running on alpha. beta is in sync and takes over if alpha fails.\n\n  NODE   STATE   DATA      READY  SINCE  REASON\n  alpha  PRIM    uptodate  yes    3h 2m  in sync with beta [in_sync]\n  beta   SECOND  uptodate  yes    30s    in sync with alpha [in_sync]\n  address   10.0.0.100/24 (eth0) on alpha\n  checks    sql passes\n"
+        "cluster shop, seen from alpha; 2 nodes, quorum: the witness\n\
+         \n\
+         db  mirror  OK [in_sync]\n  db is running on alpha. beta is in sync and takes over if \
+         alpha fails.\n\
+         \n  NODE   STATE   DATA      READY  SINCE  REASON\n  alpha  PRIM    uptodate  yes    3h \
+         2m  in sync with beta [in_sync]\n  beta   SECOND  uptodate  yes    30s    in sync with \
+         alpha [in_sync]\n  address   10.0.0.100/24 (eth0) on alpha\n  checks    sql passes\n"
     );
     assert_eq!(
         cluster::plugin_line(&read(&healthy()), None, now()),
@@ -103,16 +109,22 @@ fn problems_are_listed_with_next_steps() {
     for line in [
         "db  mirror  WARNING [peer_silent]",
         "  db is running on alpha. beta is unreachable.",
-        "  -> There is no second copy: check beta. It resynchronises automatically when it is back.",
-        "  beta   (SECOND)  uptodate  no     30s    unreachable; was SECOND: in sync with alpha [unreachable]",
+        "  -> There is no second copy: check beta. It resynchronises automatically when it is \
+         back.",
+        "  beta   (SECOND)  uptodate  no     30s    unreachable; was SECOND: in sync with alpha \
+         [unreachable]",
         "  address   10.0.0.100/24 (eth0) unassigned",
         "  checks    sql FAILS (refused)",
-        "  kept      conflict copy 20260102T030405Z-0a1b2c3d from 2026-01-02T03:04:05Z, 2.0 KiB on beta: /srv/db/x",
+        "  kept      conflict copy 20260102T030405Z-0a1b2c3d from 2026-01-02T03:04:05Z, 2.0 KiB \
+         on beta: /srv/db/x",
         "needs attention:",
         "  check sql of db is failing: refused",
         "  virtual address 10.0.0.100/24 of db is not assigned to any node",
-        "  db has conflict copies on beta: one copy, 2.0 KiB; `understudy kept db` shows how to use or remove them",
-        "  the configuration of db differs between the nodes: compare it with `understudy config diff` and update it with `understudy config push`; to apply it on a node, stop the module there and run `understudy reload`",
+        "  db has conflict copies on beta: one copy, 2.0 KiB; `understudy kept db` shows how to \
+         use or remove them",
+        "  the configuration of db differs between the nodes: compare it with `understudy config \
+         diff` and update it with `understudy config push`; to apply it on a node, stop the \
+         module there and run `understudy reload`",
         "  beta is unreachable",
     ] {
         assert!(
@@ -133,7 +145,8 @@ fn outage_is_critical_and_listed_first() {
     assert_eq!(code, 2);
     assert!(
         line.starts_with(
-            "UNDERSTUDY CRITICAL - db is down: no node is serving it. alpha reports: outdated / waits"
+            "UNDERSTUDY CRITICAL - db is down: no node is serving it. alpha reports: outdated / \
+             waits"
         ),
         "{line}"
     );
@@ -174,7 +187,8 @@ fn networks_versions_and_files_are_compared() {
         [
             "network 2 to beta is down (no heartbeat for 12 s)",
             "beta runs version 0.2.0, alpha runs 0.1.0",
-            "cluster.toml differs between alpha and beta: run `understudy config diff`, then `understudy config push`",
+            "cluster.toml differs between alpha and beta: run `understudy config diff`, then \
+             `understudy config push`",
         ]
     );
     assert_eq!(
@@ -252,7 +266,8 @@ fn events_are_rendered_as_single_lines() {
     );
     assert_eq!(
         cluster::log_line(&entry),
-        "2026-11-23T21:00:00.5Z  alpha  ALONE   continuing without beta: lost [degraded] -> running degraded"
+        "2026-11-23T21:00:00.5Z  alpha  ALONE   continuing without beta: lost [degraded] -> \
+         running degraded"
     );
 }
 

@@ -95,15 +95,18 @@ impl Refusal {
         match self {
             Refusal::Container => (
                 "it runs in a container, whose files cannot be identified from the host",
-                "use the podman or docker template instead; see `understudy module templates podman`",
+                "use the podman or docker template instead; see `understudy module templates \
+                 podman`",
             ),
             Refusal::OwnRoot => (
                 "it has its own root directory, so its paths differ from those of this machine",
-                "use `--from mirror`, and specify the directory as this machine sees it: --set directory=DIR",
+                "use `--from mirror`, and specify the directory as this machine sees it: --set \
+                 directory=DIR",
             ),
             Refusal::NoWrites => (
                 "no data that it writes was found",
-                "specify its data with --set directory=DIR. If it has none, `--from farm` runs it on all nodes and `--from service` on one",
+                "specify its data with --set directory=DIR. If it has none, `--from farm` runs \
+                 it on all nodes and `--from service` on one",
             ),
             Refusal::Stopped => (
                 "it is not running, and its unit does not specify where it writes",
@@ -267,7 +270,7 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
             PathClass::Local => drop(local.insert(directory.as_path())),
             // A unit seldom writes to the system paths that it is merely allowed to.
             PathClass::System if *sign != Evidence::Declared => {
-                drop(system.insert(directory.as_path()))
+                system.insert(directory.as_path());
             }
             PathClass::System => {}
         }
@@ -291,7 +294,8 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
             .collect();
         if written.is_empty() && programs {
             proposal.unknown.push(format!(
-                "whether it ever writes in {}, which holds its programs and is not replicated. Install the same version on both servers",
+                "whether it ever writes in {}, which holds its programs and is not replicated. \
+                 Install the same version on both servers",
                 top.display()
             ));
         } else if written.is_empty() && signs.iter().all(|(_, sign)| *sign != Evidence::Owned) {
@@ -310,7 +314,8 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
     }
     if !system.is_empty() {
         proposal.unknown.push(format!(
-            "the changes that it makes in {}, which is a system path and is not replicated. Keep it identical on both servers, or make the service write elsewhere",
+            "the changes that it makes in {}, which is a system path and is not replicated. Keep \
+             it identical on both servers, or make the service write elsewhere",
             join_paths(&system)
         ));
     }
@@ -353,13 +358,17 @@ fn choose_within_program_dir(
             .any(|program| program.starts_with(subdir))
     {
         proposal.unknown.push(format!(
-            "whether it writes in {shown} outside {}, the only part that is replicated. If it stores settings there, replicate all of it with --set directory={shown}. Otherwise, install the same version on both servers",
+            "whether it writes in {shown} outside {}, the only part that is replicated. If it \
+             stores settings there, replicate all of it with --set directory={shown}. Otherwise, \
+             install the same version on both servers",
             subdir.display()
         ));
         return subdir.clone();
     }
     proposal.unknown.push(format!(
-        "how it is updated: {shown} is replicated with its programs, because it writes among them. Install updates on the primary only, and install nothing in that directory on the other server"
+        "how it is updated: {shown} is replicated with its programs, because it writes among \
+         them. Install updates on the primary only, and install nothing in that directory on the \
+         other server"
     ));
     top.to_owned()
 }
@@ -489,19 +498,28 @@ fn add_port_checks(facts: &ServiceFacts, proposal: &mut Proposal) {
         match port.reach {
             _ if is_ephemeral(port) => {
                 proposal.unknown.push(format!(
-                    "why port {number} is open. It is an ephemeral port that changes with each start, so it is not checked"
+                    "why port {number} is open. It is an ephemeral port that changes with each \
+                     start, so it is not checked"
                 ));
             }
             Reach::All if !proposal.values.contains_key("port") => {
                 proposal.values.insert("port".into(), number.to_string());
                 proposal.reasons.push(format!(
-                    "Port {number} is checked: a start succeeds once it is listening, and the application is restarted if it stops responding."
+                    "Port {number} is checked: a start succeeds once it is listening, and the \
+                     application is restarted if it stops responding."
                 ));
             }
             Reach::All | Reach::Loopback => {
                 proposal.tables += &format!(
-                    "\n[[check]]\nname = \"port-{number}\"\nkind = \"tcp\"\naddress = \"127.0.0.1:{number}\"\n\
-                     interval = \"5s\"\ntimeout = \"3s\"\nfall = 2\non_failure = \"log\"\n"
+                    "\n\
+                     [[check]]\n\
+                     name = \"port-{number}\"\n\
+                     kind = \"tcp\"\n\
+                     address = \"127.0.0.1:{number}\"\n\
+                     interval = \"5s\"\n\
+                     timeout = \"3s\"\n\
+                     fall = 2\n\
+                     on_failure = \"log\"\n"
                 );
                 proposal.reasons.push(format!(
                     "Port {number} is checked, but a failure is only logged."
@@ -516,7 +534,9 @@ fn add_port_checks(facts: &ServiceFacts, proposal: &mut Proposal) {
                 "on only one address of this machine"
             };
             proposal.unknown.push(format!(
-                "whether clients need port {number}: it is open {open}. Make the application listen on all addresses on both servers, so that clients can reach it at the virtual IP"
+                "whether clients need port {number}: it is open {open}. Make the application \
+                 listen on all addresses on both servers, so that clients can reach it at the \
+                 virtual IP"
             ));
         }
     }
@@ -560,14 +580,16 @@ fn add_timeouts(unit: &Unit, proposal: &mut Proposal) {
 fn add_drift_checks(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut Proposal) {
     let (unit, user) = (&facts.unit, facts.user());
     if unit.get("DynamicUser") == "yes" {
-        let user = "whether its user has the same UID on both servers: systemd creates the user at each start (see `systemctl show -p UID`)";
+        let user = "whether its user has the same UID on both servers: systemd creates the user \
+             at each start (see `systemctl show -p UID`)";
         proposal.unknown.push(user.into());
     } else {
         proposal.values.insert("user".into(), user.to_owned());
         if user != "root" {
-            proposal
-                .reasons
-                .push(format!("It runs as user {user}, which must exist with the same UID on both servers. `understudy status` reports a mismatch."));
+            proposal.reasons.push(format!(
+                "It runs as user {user}, which must exist with the same UID on both servers. \
+                 `understudy status` reports a mismatch."
+            ));
         }
     }
     let files = facts.settings.iter().filter(|file| {
@@ -610,12 +632,14 @@ fn add_related_units(unit: &Unit, proposal: &mut Proposal) {
         .difference(&triggers)
     {
         proposal.unknown.push(format!(
-            "whether its dependency {needed} stores data. Run it on both servers; if it has data (such as a database), make it a module too and list it in depends_on"
+            "whether its dependency {needed} stores data. Run it on both servers; if it has data \
+             (such as a database), make it a module too and list it in depends_on"
         ));
     }
     for other in unit.units(&["RequiredBy", "BoundBy", "ConsistsOf"]) {
         proposal.unknown.push(format!(
-            "whether clients need {other}: systemd stops it together with {}, and it is not restarted unless the module's scripts do so",
+            "whether clients need {other}: systemd stops it together with {}, and it is not \
+             restarted unless the module's scripts do so",
             unit.name()
         ));
     }
@@ -647,9 +671,13 @@ fn add_open_questions(facts: &ServiceFacts, proposal: &mut Proposal) {
         .map(|(_, template)| *template)
         .collect();
     for template in templates {
-        proposal
-            .unknown
-            .insert(0, format!("the needs of this application that the {template} template covers. Prefer it: --from {template}"));
+        proposal.unknown.insert(
+            0,
+            format!(
+                "the needs of this application that the {template} template covers. Prefer it: \
+                 --from {template}"
+            ),
+        );
     }
     if !facts.unit.is_running() {
         let first =
@@ -658,8 +686,10 @@ fn add_open_questions(facts: &ServiceFacts, proposal: &mut Proposal) {
     }
     proposal.unknown.extend(
         [
-            "files that it writes rarely or elsewhere. Check its manual, or let it run for a day and repeat this command with --dry-run",
-            "whether its licence is bound to this machine. Ask the vendor for one that is valid on both servers",
+            "files that it writes rarely or elsewhere. Check its manual, or let it run for a day \
+             and repeat this command with --dry-run",
+            "whether its licence is bound to this machine. Ask the vendor for one that is valid \
+             on both servers",
         ]
         .map(str::to_owned),
     );

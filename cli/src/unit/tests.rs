@@ -6,8 +6,14 @@ use cluster::templates::{find, render};
 /// Returns the facts of a running service. `properties` override the defaults, and `open` lists the
 /// directories in which it has open files.
 fn service(properties: &str, open: &[&str]) -> ServiceFacts {
-    let defaults = "Id=shop.service\nLoadState=loaded\nActiveState=active\nUser=shop\nTimeoutStartUSec=1min 30s\nTimeoutStopUSec=1min 30s\n\
-                 Requires=system.slice sysinit.target\nExecStart={ path=/usr/bin/java ; argv[]=/usr/bin/java -jar /opt/shop/shop.jar ; }\n";
+    let defaults = "Id=shop.service\n\
+         LoadState=loaded\n\
+         ActiveState=active\n\
+         User=shop\n\
+         TimeoutStartUSec=1min 30s\n\
+         TimeoutStopUSec=1min 30s\n\
+         Requires=system.slice sysinit.target\n\
+         ExecStart={ path=/usr/bin/java ; argv[]=/usr/bin/java -jar /opt/shop/shop.jar ; }\n";
     // As in systemd, an overriding property replaces the default.
     let differs = |line: &&str| {
         !properties
@@ -297,8 +303,13 @@ fn directories_are_classified() {
 
 #[test]
 fn properties_are_read() {
-    let text = "Id=a.service\nExecStart={ path=/a ; }\nExecStart={ path=/b ; }\nReadWritePaths=-/var/lib/a +/srv/a\nBindPaths=/srv/real:/data:rbind\n\
-                DynamicUser=yes\nStateDirectory=a b/c";
+    let text = "Id=a.service\n\
+         ExecStart={ path=/a ; }\n\
+         ExecStart={ path=/b ; }\n\
+         ReadWritePaths=-/var/lib/a +/srv/a\n\
+         BindPaths=/srv/real:/data:rbind\n\
+         DynamicUser=yes\n\
+         StateDirectory=a b/c";
     let unit = Unit::parse(text);
     assert_eq!(
         unit.paths("ReadWritePaths"),

@@ -166,7 +166,8 @@ fn check_keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
         if etcd.ca.is_none() {
             findings.add(
                 Severity::Warning,
-                "etcd is used without TLS, so any client that can reach it can decide which node is primary",
+                "etcd is used without TLS, so any client that can reach it can decide which node \
+                 is primary",
                 "configure certificates for etcd, and set `ca` in [quorum]",
             );
         }

@@ -115,7 +115,10 @@ pub fn compare(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
         let seconds = humantime::format_duration(Duration::from_secs(skew.as_secs()));
         findings.add(
             Severity::Note,
-            format!("their clocks are {seconds} apart; no decision depends on clocks, but logs are harder to correlate"),
+            format!(
+                "their clocks are {seconds} apart; no decision depends on clocks, but logs are \
+                 harder to correlate"
+            ),
             "synchronise both with a time server",
         );
     }
@@ -127,7 +130,8 @@ pub fn compare(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
 }
 
 fn compare_files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
-    let hint = "run `understudy config diff`, then `understudy config push` on the node with the correct files";
+    let hint = "run `understudy config diff`, then `understudy config push` on the node with the \
+         correct files";
     let mut differ = |subject: String, difference: &str| {
         let text = format!("{difference} {} and {}", a.node, b.node);
         all.push(ConfigFinding {
@@ -225,19 +229,34 @@ impl Account<'_> {
             (Some(other), _) if other == id => {}
             (Some(other), _) => findings.add(
                 Severity::Error,
-                format!("{kind} {name}, the owner of {directory}, has ID {id} on {} and {other} on {}", a.node, b.node),
-                format!("use the same ID on both nodes with `{change} NUMBER {name}`, then correct the ownership of its files"),
+                format!(
+                    "{kind} {name}, the owner of {directory}, has ID {id} on {} and {other} on {}",
+                    a.node, b.node
+                ),
+                format!(
+                    "use the same ID on both nodes with `{change} NUMBER {name}`, then correct \
+                     the ownership of its files"
+                ),
             ),
             (None, Some(taken)) => findings.add(
                 Severity::Error,
-                format!("{kind} {name}, the owner of {directory} on {}, is missing on {}, where ID {id} belongs to {taken}", a.node, b.node),
+                format!(
+                    "{kind} {name}, the owner of {directory} on {}, is missing on {}, where ID \
+                     {id} belongs to {taken}",
+                    a.node, b.node
+                ),
                 format!("create {name} with an ID that is free on both nodes"),
             ),
             // The account may come from a directory service, which the local files do not list.
-            (None, None) if self.peer_accounts.len() >= limits::MAX_ACCOUNTS || !self.is_local_account(a) => {}
+            (None, None)
+                if self.peer_accounts.len() >= limits::MAX_ACCOUNTS
+                    || !self.is_local_account(a) => {}
             (None, None) => findings.add(
                 Severity::Error,
-                format!("{kind} {name}, the owner of {directory} on {}, is missing on {}", a.node, b.node),
+                format!(
+                    "{kind} {name}, the owner of {directory} on {}, is missing on {}",
+                    a.node, b.node
+                ),
                 format!("`{add} {id} {name}` on {}", b.node),
             ),
         }

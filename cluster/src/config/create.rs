@@ -143,7 +143,8 @@ pub fn write_module(dir_path: &Path, files: &[RenderedFile]) -> EngineResult {
                 "it already exists".to_owned(),
             ),
             _ => (
-                "make sure that the configuration directory is writable, or specify another with --config"
+                "make sure that the configuration directory is writable, or specify another with \
+                 --config"
                     .to_owned(),
                 cause.to_string(),
             ),

@@ -24,7 +24,8 @@ pub enum EditError {
     Invalid(Problem),
     /// The table to edit is written in a form that this editor does not support.
     #[error(
-        "cluster.toml has no [[node]] table{0} on separate lines: write {1} there on every node, then run `understudy reload`"
+        "cluster.toml has no [[node]] table{0} on separate lines: write {1} there on every node, \
+         then run `understudy reload`"
     )]
     UnsupportedLayout(String, String),
 }
@@ -308,8 +309,22 @@ mod tests {
     use super::*;
     use crate::config::load_cluster;
 
-    const TEXT: &str = "schema = 1\nname = \"c\"   # b\nkey_file = \"k\"\n\n[[node]] # first\nname = \"a\"\naddresses = [\"10.0.0.1\"]\n\n\
-                        [[node]]\naddresses = [\n  \"10.0.0.2\", # the only one\n]\nname = \"ab\" # second\n\n# Of all nodes.\n[ports]\nhttp = 7481";
+    const TEXT: &str = "schema = 1\n\
+         name = \"c\"   # b\n\
+         key_file = \"k\"\n\
+         \n\
+         [[node]] # first\n\
+         name = \"a\"\n\
+         addresses = [\"10.0.0.1\"]\n\
+         \n\
+         [[node]]\n\
+         addresses = [\n  \"10.0.0.2\", # the only one\n\
+         ]\n\
+         name = \"ab\" # second\n\
+         \n\
+         # Of all nodes.\n\
+         [ports]\n\
+         http = 7481";
 
     #[test]
     fn set_serial_changes_only_one_line() {
@@ -363,7 +378,13 @@ mod tests {
         let address: IpAddr = "10.0.0.3".parse().unwrap();
         let cluster = add_node(dir.path(), "third", &[address], &like).unwrap();
         assert_eq!(cluster.nodes[2].networks[0].advertise, address);
-        let added = "# second\n\n[[node]]\nname = \"third\"\naddresses = [\"10.0.0.3\"]\n\n# Of all nodes.\n";
+        let added = "# second\n\
+             \n\
+             [[node]]\n\
+             name = \"third\"\n\
+             addresses = [\"10.0.0.3\"]\n\
+             \n\
+             # Of all nodes.\n";
         assert_eq!(
             fs::read_to_string(&path).unwrap(),
             TEXT.replace("# second\n\n# Of all nodes.\n", added)

@@ -139,7 +139,8 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
     {
         return Err(refused(
             &large.path,
-            "larger than 1 MiB: move files that are not configuration out of the module's directory",
+            "larger than 1 MiB: move files that are not configuration out of the module's \
+             directory",
         ));
     }
     if images
@@ -150,7 +151,8 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
     {
         return Err(refused(
             MODULES_DIR,
-            "more than 16 MiB in total: move files that are not configuration out of the module directories",
+            "more than 16 MiB in total: move files that are not configuration out of the module \
+             directories",
         ));
     }
     if images.len() > limits::MAX_MODULES + limits::MAX_MODULE_FILES {
@@ -260,7 +262,11 @@ pub fn read_key_image(dir: &Path, path: &Path) -> Result<FileImage, PushError> {
         .and_then(Path::to_str)
         .filter(|name| parse::is_name(name));
     let name = beside.ok_or_else(|| {
-        refused(path, "only a key next to cluster.toml can be sent to other nodes: move it there and update cluster.toml")
+        refused(
+            path,
+            "only a key next to cluster.toml can be sent to other nodes: move it there and \
+             update cluster.toml",
+        )
     })?;
     let ring =
         fsrepl::wire::KeyRing::load(path).map_err(|reason| refused(path, reason.to_string()))?;
@@ -464,11 +470,14 @@ fn check_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static str> {
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
         (Some(_), None) => Some(
-            "it has no [quorum], but this node has one: push from the node that has it, or set `kind = \"none\"` there to run without a quorum",
+            "it has no [quorum], but this node has one: push from the node that has it, or set \
+             `kind = \"none\"` there to run without a quorum",
         ),
         (Some(Quorum::Witness { .. }), Some(Quorum::Witness { .. })) => None,
         (_, Some(Quorum::Witness { key_file, .. })) if !key_file.exists() => Some(
-            "it configures a witness whose key this node lacks, so the daemon would not start: run `understudy invite` on the node that has the key, and `understudy join ADDRESS CODE --replace` on this node",
+            "it configures a witness whose key this node lacks, so the daemon would not start: \
+             run `understudy invite` on the node that has the key, and `understudy join ADDRESS \
+             CODE --replace` on this node",
         ),
         _ => None,
     }

@@ -58,7 +58,8 @@ impl fmt::Display for KeyChange {
                 "takes effect when the module is stopped on all its nodes and started again"
             }
             (TakesEffect::AfterRestart, true) => {
-                "takes effect when the daemons are restarted, which does not affect running modules"
+                "takes effect when the daemons are restarted, which does not affect running \
+                 modules"
             }
             (TakesEffect::AfterSwap, _) => "takes effect when the module next starts on this node",
         };

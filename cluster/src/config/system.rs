@@ -306,9 +306,11 @@ mod tests {
 
     #[test]
     fn finds_listening_sockets_by_port() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
-                     0: 0100007F:1CE8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4242 1 0000 100\n   \
-                     1: 0100007F:1CE8 0100007F:D431 01 00000000:00000000 00:00000000 00000000     0        0 4243 1 0000 20\n";
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when \
+             retrnsmt   uid  timeout inode\n   0: 0100007F:1CE8 00000000:0000 0A \
+             00000000:00000000 00:00000000 00000000     0        0 4242 1 0000 100\n   1: \
+             0100007F:1CE8 0100007F:D431 01 00000000:00000000 00:00000000 00000000     0        \
+             0 4243 1 0000 20\n";
         assert_eq!(parse_sockets(table, 7400, false), ["socket:[4242]"]);
         assert_eq!(parse_sockets(table, 7401, false), Vec::<String>::new());
     }

@@ -411,7 +411,8 @@ fn low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning> {
     let path = Some(dir.to_owned());
     let dir = dir.display();
     let text = format!(
-        "{dir} is nearly full ({remaining}): modules keep running, but events may not be recorded; free some space (`du -xh {dir}`)"
+        "{dir} is nearly full ({remaining}): modules keep running, but events may not be \
+         recorded; free some space (`du -xh {dir}`)"
     );
     Some(Warning {
         code: "nearly_full".into(),
@@ -443,7 +444,8 @@ pub fn runs_different_binary(pid: u32) -> bool {
 
 /// Returns a status warning if the installed `program` is not the one that this daemon runs.
 pub fn outdated_daemon_warnings(program: &Path) -> Vec<Warning> {
-    let text = "the daemon is not running the installed version: run `systemctl restart understudy` (applications keep running)";
+    let text = "the daemon is not running the installed version: run `systemctl restart \
+         understudy` (applications keep running)";
     let warning = || Warning {
         code: "daemon_outdated".into(),
         text: text.into(),

@@ -56,7 +56,8 @@ fn query_quorum(
                 Ok(_) => {
                     OUTDATED_WITNESS_WARNING.call_once(|| {
                         tracing::warn!(
-                            "the witness does not support batched queries; upgrade it, because no module can fail over until then"
+                            "the witness does not support batched queries; upgrade it, because \
+                             no module can fail over until then"
                         )
                     });
                     Err("the witness must be upgraded".into())

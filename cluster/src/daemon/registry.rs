@@ -230,7 +230,11 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
     changes
         .into_iter()
         .map(|change| {
-            format!("{}: not in effect yet; stop the module on this node and run `understudy reload` again", change.key)
+            format!(
+                "{}: not in effect yet; stop the module on this node and run `understudy reload` \
+                 again",
+                change.key
+            )
         })
         .collect()
 }

@@ -57,7 +57,8 @@ impl ReplacedNotice {
     pub fn record(&self, serial: u32, message: &str) {
         if let Err(err) = durable::replace_using_spare(&self.file, format!("{serial}\n").as_bytes())
         {
-            tracing::error!(%err, "failed to record that this server was replaced; after a restart, another node must report it again");
+            tracing::error!(%err, "failed to record that this server was replaced; after a \
+                 restart, another node must report it again");
         }
         *self.message.lock() = Some(message.to_owned());
     }

@@ -235,7 +235,8 @@ fn handle_local_replacement(node: &Node, by: NodeId, serial: u32) {
 fn report_stale_server(node: &Node, of: NodeId, serial: u32) {
     let name = node.cluster.name_of(of);
     let text = format!(
-        "the previous server of {name} has reappeared and is refused: it was replaced on {}, and its data is not used",
+        "the previous server of {name} has reappeared and is refused: it was replaced on {}, and \
+         its data is not used",
         net::serial_date(serial)
     );
     let affected: Vec<String> = node

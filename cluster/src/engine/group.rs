@@ -116,7 +116,8 @@ impl GroupState {
                     .name("engine-end".into())
                     .spawn(move || kill_after_timeout(&others));
                 if let Err(err) = watchdog {
-                    tracing::warn!(%err, "failed to start the watchdog thread; engines that do not exit will not be killed");
+                    tracing::warn!(%err, "failed to start the watchdog thread; engines that do \
+                         not exit will not be killed");
                 }
             }
             // The engines are already shutting down and may have changes in flight.

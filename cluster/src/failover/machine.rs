@@ -1,6 +1,7 @@
 //! The interpreter of the transition table. It tracks the known state, selects the matching row and
 //! returns its actions.
 
+use super::Accept;
 use super::Policy;
 use super::event::{Action, Timer};
 use super::event::{AdvertisedState, Command, Event, OnFailure, Trigger};
@@ -441,10 +442,7 @@ impl Machine {
 
     fn render_reason(&self, template: &str) -> String {
         let view = &self.view;
-        let accept_value = view
-            .accept
-            .or_else(|| view.required_accept())
-            .map_or("nothing", |accept| accept.as_str());
+        let accept_name = |accept: Option<Accept>| accept.map_or("nothing", Accept::as_str);
         let pause = view
             .restart_budget
             .next_start_at()
@@ -465,7 +463,8 @@ impl Machine {
                     .map_or("failed too often", |trouble| &trouble.reason),
             )
             .replace("{why}", &view.last_reason)
-            .replace("{word}", accept_value)
+            .replace("{accepted}", accept_name(view.accept))
+            .replace("{required}", accept_name(view.required_accept()))
             .replace("{pause}", &pause.to_string())
             .replace("{check}", check)
             .replace("{replaced}", view.replaced.as_deref().unwrap_or_default())

@@ -237,8 +237,7 @@ pub struct Policy {
     /// The time allowed for the application to stop.
     pub stop_timeout: Duration,
     /// If true, a primary that lost power while in sync starts without its peer, although the peer
-    /// may have acknowledged writes that never reached the local disk ([ADR
-    /// 20](../../docs/adr/0020-a-lone-primary-after-a-power-cut-waits.md)).
+    /// may have acknowledged writes that never reached the local disk (ADR 20).
     pub start_after_power_cut: bool,
 }
 

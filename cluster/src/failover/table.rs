@@ -32,8 +32,9 @@ pub struct Row {
     pub to: Option<Phase>,
     /// The actions to perform, in order.
     pub actions: &'static [Action],
-    /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`, `{word}`,
-    /// `{pause}`, `{check}`, `{trouble}` and `{replaced}` are substituted.
+    /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`,
+    /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}` and `{replaced}` are
+    /// substituted.
     pub because: &'static str,
     /// The stable reason code.
     pub code: &'static str,
@@ -98,7 +99,8 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[HandStop, HandSeal, HandOffer, Fencing], StopAll, ALWAYS => None, [ThenStop], "stopped by the operator", "stopping";
 
     &[Prim, Pausing], Swap, PEER_CONFIG_DIFFERS => None, [Refuse],
-        "switchover refused: {peer} would run the module with another configuration; apply the new one there first: stop the module there, run `understudy reload`, and start it",
+        "switchover refused: {peer} would run the module with another configuration; apply the \
+         new one there first: stop the module there, run `understudy reload`, and start it",
         "other_configuration";
     &[Prim, Pausing], Swap, PEER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)], "switchover: stopping the application", "swap";
     &[Stopped, Waiting, Asking, Promoting, Starting, Alone, Prim, Restarting, Pausing, Joining, Second, HandStop, HandSeal, HandOffer, Returning, Fencing,
@@ -112,16 +114,18 @@ const COMMAND_ROWS: &[Row] = rows_of![
         "first start: the operator chose this node's data", "first_start";
     &[Alone, Prim], Promote, ACCEPT_SPLIT_SERVING => None, [OverrideQuorum], "split brain: the operator chose this node's data", "split_accepted";
     &[Stopped, Waiting, Asking], Promote, PEER_IS_PRIMARY => None, [Refuse], "promotion refused: {peer} is primary; stop the module there, or use `understudy swap`", "peer_serves";
-    &[Joining, Second], Promote, ALWAYS => None, [Refuse], "promotion refused: this node is the secondary of {peer}; use `understudy swap`, or stop the module there first", "follows";
-    &[Returning], Promote, ALWAYS => None, [Refuse], "promotion refused: this node is already primary; restart the application here, or wait for {peer}", "serves";
+    &[Joining, Second], Promote, ALWAYS => None, [Refuse], "promotion refused: this node is the secondary of {peer}; use `understudy swap`, or stop \
+         the module there first", "follows";
+    &[Returning], Promote, ALWAYS => None, [Refuse], "promotion refused: this node is already primary; restart the application here, or wait \
+         for {peer}", "serves";
     SERVING_PHASES, Promote, ALWAYS => None, [Refuse], "promotion refused: this node is already primary", "serves";
     &[Stopped], Promote, ALWAYS => None, [Refuse], "promotion refused: the module is stopped; start it first", "stopped";
     &[Waiting, Asking], Promote, ACCEPT_MATCHES => Some(Promoting), [CancelPromotionRequest, OverrideQuorum, FencePeer, PromoteEngine],
-        "promoted by the operator with --accept {word}", "accepted";
+        "promoted by the operator with --accept {accepted}", "accepted";
     &[Waiting], Promote, NO_ACCEPT_NEEDED => Some(Asking), [Quiesce, crate::failover::Action::RequestPromotion],
         "promotion requested by the operator; waiting for a grant from {quorum}", "promoting";
     &[Asking], Promote, NO_ACCEPT_NEEDED => None, [Refuse], "a promotion is already waiting for consent, for the quorum or for fencing", "already_asking";
-    &[Waiting, Asking], Promote, ALWAYS => None, [Refuse], "promotion refused: data may be lost; confirm with `--accept {word}`", "word_needed";
+    &[Waiting, Asking], Promote, ALWAYS => None, [Refuse], "promotion refused: data may be lost; confirm with `--accept {required}`", "word_needed";
 ];
 
 /// Rows for a primary, from the grant until it stops serving.
@@ -137,7 +141,8 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Promoting], Evaluate, SUPERSEDED => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
         "{peer} has continued with newer data", "superseded";
     PRIMARY_PHASES, Evaluate, LOSES_SPLIT => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
-        "split brain: {peer} was the last primary and continues; local changes are preserved as a conflict copy", "split_lost";
+        "split brain: {peer} was the last primary and continues; local changes are preserved as \
+         a conflict copy", "split_lost";
     &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote one with --accept split", "split_serving";
     SERVING_PHASES, CheckWait, ALWAYS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "check {check} is failing; the service is suspended", "check_waits";
@@ -166,7 +171,8 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Starting], Timeout, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application did not start in time; restarting it", "restart";
     &[Starting], Timeout, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "the application repeatedly did not start in time; returning it to {peer} once that node is in sync", "start_failed";
+        "the application repeatedly did not start in time; returning it to {peer} once that node \
+         is in sync", "start_failed";
     &[Starting], Timeout, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application repeatedly did not start in time; stopping", "exhausted";
     &[Starting, Alone, Prim], AppFailed, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
@@ -174,7 +180,8 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Starting, Prim], AppFailed, FAILOVER_READY => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application failed too often ({why}); {peer} is taking over", "application_failed";
     &[Starting, Alone], AppFailed, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "the application failed too often ({why}); returning it to {peer} once that node is in sync", "start_failed";
+        "the application failed too often ({why}); returning it to {peer} once that node is in \
+         sync", "start_failed";
     &[Starting, Alone, Prim], AppFailed, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application failed too often ({why}); stopping", "exhausted";
     &[Prim, Starting], CheckFailover, FAILOVER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)],
@@ -182,7 +189,8 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Alone, Prim, Starting], CheckFailover, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "check {check} failed and no secondary is ready; restarting the application in place", "restart";
     &[Alone, Starting], CheckFailover, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "check {check} failed too often; returning the application to {peer} once that node is in sync", "start_failed";
+        "check {check} failed too often; returning the application to {peer} once that node is \
+         in sync", "start_failed";
     &[Alone, Prim, Starting], CheckFailover, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "check {check} failed too often; stopping", "exhausted";
     &[Alone, Prim, Starting], CheckStop, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "check {check} failed; stopping", "check_stop";
@@ -281,7 +289,8 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", "consent_needed";
     &[Waiting], Evaluate, LOST_MAY_LAG => None, [], "{peer} is lost, and its last changes may be missing on this node; an operator must decide", "may_lag";
     &[Waiting], Evaluate, LOST_FAILOVER_OFF => None, [], "{peer} is lost, and automatic failover is off", "failover_off";
-    &[Waiting], Evaluate, LOST_SECONDARY => None, [], "this node was last secondary and {peer} may have continued without it; waiting for that node", "secondary_waits";
+    &[Waiting], Evaluate, LOST_SECONDARY => None, [], "this node was last secondary and {peer} may have continued without it; waiting for that \
+         node", "secondary_waits";
     &[Waiting], Evaluate, LOST_MAY_PROMOTE => Some(Asking), [Quiesce, RequestPromotion], "{peer} is lost; requesting promotion from {quorum}", "asking";
 
     &[Asking], Granted, ALWAYS => Some(Promoting), [FencePeer, PromoteEngine], "promotion granted; becoming primary", "promoting";
@@ -318,17 +327,17 @@ pub fn rows() -> Vec<Row> {
 /// Renders `docs/failover.md`. A test checks that the file is up to date.
 pub fn document(rows: &[Row]) -> String {
     let mut text = String::from(DOCUMENT_HEADER);
-    text.push_str("## Diagram\n\n```mermaid\nstateDiagram-v2\n");
+    text.push_str("## Phases\n\n| phase | state |\n|---|---|\n");
     for phase in Phase::ALL {
         let (degraded, synced) = (phase.state(false).as_str(), phase.state(true).as_str());
-        let shown = if degraded == synced {
+        let state = if degraded == synced {
             degraded.to_owned()
         } else {
-            format!("{degraded}/{synced}")
+            format!("{degraded} or {synced}")
         };
-        let _ = writeln!(text, "    {phase:?}: {phase:?} ({shown})");
+        let _ = writeln!(text, "| {phase:?} | {state} |");
     }
-    text.push_str("    [*] --> Stopped\n");
+    text.push_str("\n## Transitions\n\n| from | to | reason codes |\n|---|---|---|\n");
     let mut edges: BTreeMap<(Phase, Phase), Vec<&str>> = BTreeMap::new();
     for row in rows {
         for from in row.from {
@@ -340,13 +349,19 @@ pub fn document(rows: &[Row]) -> String {
         }
     }
     for ((from, to), labels) in edges {
-        let _ = writeln!(text, "    {from:?} --> {to:?}: {}", labels.join(", "));
+        let _ = writeln!(text, "| {from:?} | {to:?} | `{}` |", labels.join("`, `"));
     }
     text.push_str(
-        "```\n\n## Table\n\nThe first matching row is taken. A row with the event “(condition)” is taken whenever its condition holds.\n\n",
+        "\n\
+         ## Rules\n\
+         \n\
+         The first matching row is taken. A row with the event “(condition)” is taken whenever \
+         its condition holds.\n\
+         \n",
     );
     text.push_str(
-        "| phase | event | condition | next | actions | reason | code |\n|---|---|---|---|---|---|---|\n",
+        "| phase | event | condition | next | actions | reason | code |\n\
+         |---|---|---|---|---|---|---|\n",
     );
     for row in rows {
         let from = if row.from.len() == Phase::ALL.len() {
@@ -375,9 +390,9 @@ This page describes how one node manages one mirror module. It is generated from
 `cluster/src/failover/table.rs`. Run `UNDERSTUDY_BLESS=1 cargo test -p cluster document` to
 regenerate it.
 
-The module state that `understudy status` shows is given in parentheses after each phase. In phase
+Each phase maps to a module state that `understudy status` shows. A node starts in `Stopped`. In phase
 `Asking`, the node has recorded its intent on disk and is waiting for a grant from its peer or the
-quorum ([ADR 21](adr/0021-one-right-to-go-on.md)). The daemon decides only on promotion. A primary's
+quorum ([ADR 21](adr/0021-failover-lease.md)). The daemon decides only on promotion. A primary's
 engine requests its own grant when it loses the secondary.
 
 ";

@@ -681,6 +681,11 @@ fn promotion_requires_the_matching_accept_value() {
     for wrong in [None, Some(Accept::First), Some(Accept::Split)] {
         let steps = machine.handle_event(at(6000), Event::Command(Command::Promote(wrong)));
         assert!(steps[0].is_refusal(), "{wrong:?}");
+        let reason = &steps[0].reason;
+        assert!(
+            wrong == Some(Accept::First) || reason.contains("`--accept outdated`"),
+            "{reason}"
+        );
     }
     let steps = machine.handle_event(
         at(6000),

@@ -429,14 +429,15 @@ guards! {
     MAY_RETURN "the peer handed over, has not been in sync since, and would take the module back" |view| {
         view.was_handed_over && !view.stop_requested && view.can_return_to_peer()
     };
-    RETURN_DUE "failed too often; the peer handed over, has not been in sync since, and would take the module back" |view| {
+    RETURN_DUE "failed too often; the peer handed over, has not been in sync since, and would \
+         take the module back" |view| {
         view.is_exhausted() && view.was_handed_over && !view.stop_requested && !is_secondary_ready(view) && view.can_return_to_peer()
     };
     FAILOVER_READY "secondary ready, failover on" |view| is_secondary_ready(view) && view.policy.failover;
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
     STOP_DUE "stop requested, or failed too often" |view| view.stop_requested || view.is_exhausted();
     HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
-    PREFERRED_READY "preferred node ready and stable, with the same configuration" |view| {
+    PREFERRED_READY "preferred node ready and stable, with the same configuration; no verify is running" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
     };

@@ -94,7 +94,8 @@ pub fn template_for(case: Case) -> MessageTemplate {
         Case::InSync => (
             Ok,
             "in_sync",
-            "{module} is running on {node}{since}{before}. {peer} is in sync and takes over if {node} fails.",
+            "{module} is running on {node}{since}{before}. {peer} is in sync and takes over if \
+             {node} fails.",
             "{lost}",
             "",
         ),
@@ -103,28 +104,33 @@ pub fn template_for(case: Case) -> MessageTemplate {
             "peer_silent",
             "{module} is running on {node}{since}. {silent}{away}.",
             "{lost}",
-            "There is no second copy: check {peer}. It resynchronises automatically when it is back.",
+            "There is no second copy: check {peer}. It resynchronises automatically when it is \
+             back.",
         ),
         Case::ConnectionLost => (
             Warning,
             "connection_lost",
-            "{module} is running on {node}{since}{before}. It is degraded because the connection to {peer} is lost.",
+            "{module} is running on {node}{since}{before}. It is degraded because the connection \
+             to {peer} is lost.",
             "{lost}",
-            "There is no second copy. If this lasts more than a minute, check {peer} and the network between the nodes.",
+            "There is no second copy. If this lasts more than a minute, check {peer} and the \
+             network between the nodes.",
         ),
         Case::PeerStopped => (
             Warning,
             "peer_stopped",
             "{module} is running on {node}{since}{before}. An operator has stopped it on {peer}.",
             "{lost}",
-            "There is no second copy. When {peer} is ready to rejoin, run `understudy start {module} --node {peer}`.",
+            "There is no second copy. When {peer} is ready to rejoin, run `understudy start \
+             {module} --node {peer}`.",
         ),
         Case::PeerGaveUp => (
             Warning,
             "peer_gave_up",
             "{module} is running on {node}{since}{before}. {peer} gave up: {why}.",
             "{lost}",
-            "There is no second copy. Fix the cause on {peer}, then run `understudy reset {module}` and `understudy start {module} --node {peer}`.",
+            "There is no second copy. Fix the cause on {peer}, then run `understudy reset \
+             {module}` and `understudy start {module} --node {peer}`.",
         ),
         Case::PeerCannotReplicate => (
             Warning,
@@ -136,16 +142,20 @@ pub fn template_for(case: Case) -> MessageTemplate {
         Case::ResyncBlocked => (
             Warning,
             "resync_blocked",
-            "{module} is running on {node}{since}{before}. The resync of {peer} is blocked, so there is no second copy.",
+            "{module} is running on {node}{since}{before}. The resync of {peer} is blocked, so \
+             there is no second copy.",
             "The data on {peer} is unchanged, and may include changes that {node} lacks.",
             "{peer} reports: {why}.",
         ),
         Case::PeerSplit => (
             Warning,
             "peer_split",
-            "{module} is running on {node}{since}{before}. Split brain: {peer} has changes that {node} lacks, so it is not replicating.",
-            "Nothing is lost yet. One node's changes must be replaced; they are saved as a conflict copy.",
-            "Compare the data on both nodes. If {node} has the correct data, run `understudy promote {module} --node {node} --accept split`.",
+            "{module} is running on {node}{since}{before}. Split brain: {peer} has changes that \
+             {node} lacks, so it is not replicating.",
+            "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
+             conflict copy.",
+            "Compare the data on both nodes. If {node} has the correct data, run `understudy \
+             promote {module} --node {node} --accept split`.",
         ),
         Case::PeerWaits => (
             Warning,
@@ -159,7 +169,8 @@ pub fn template_for(case: Case) -> MessageTemplate {
             "catching_up",
             "{module} is running on {node}{since}{before}. {peer} is back and is resynchronising.",
             "{lost}",
-            "No action is needed, but keep {node} running: {peer} cannot take over until the resync completes.",
+            "No action is needed, but keep {node} running: {peer} cannot take over until the \
+             resync completes.",
         ),
         Case::Settling => (
             Warning,
@@ -171,86 +182,105 @@ pub fn template_for(case: Case) -> MessageTemplate {
         Case::Asynchronous => (
             Ok,
             "ahead",
-            "{module} is running on {node}{since}{before}. {peer} replicates with a lag of at most one second (`ack = \"async\"`). If {node} fails, an operator must decide on the failover.",
+            "{module} is running on {node}{since}{before}. {peer} replicates with a lag of at \
+             most one second (`ack = \"async\"`). If {node} fails, an operator must decide on \
+             the failover.",
             "{lost}",
             "",
         ),
         Case::Congested => (
             Warning,
             "congested",
-            "{module} is running on {node}{since}{before}. The application is throttled, because the replication lag of {peer} has reached its limit.",
+            "{module} is running on {node}{since}{before}. The application is throttled, because \
+             the replication lag of {peer} has reached its limit.",
             "{lost}",
-            "Unless this is a temporary bulk job, check the link between the nodes and the disk of {peer}.",
+            "Unless this is a temporary bulk job, check the link between the nodes and the disk \
+             of {peer}.",
         ),
         Case::FailoverOff => (
             Warning,
             "failover_off",
-            "{module} is running on {node}{since}{before}. Automatic failover is off: if {node} fails, no node takes over.",
+            "{module} is running on {node}{since}{before}. Automatic failover is off: if {node} \
+             fails, no node takes over.",
             "{lost}",
             "To enable it, run `understudy failover on {module}`.",
         ),
         Case::FailedOnPeer => (
             Warning,
             "failed_there",
-            "{module} is running on {node}{since}{before}. {peer} is in sync but would not take over, because the application failed too often there: {why}.",
+            "{module} is running on {node}{since}{before}. {peer} is in sync but would not take \
+             over, because the application failed too often there: {why}.",
             "{lost}",
             "Fix the cause on {peer}, then run `understudy reset {module}`.",
         ),
         Case::OtherConfiguration => (
             Warning,
             "other_configuration",
-            "{module} is running on {node}{since}{before}. {peer} is in sync, but would run the module with a different configuration than {node}.",
+            "{module} is running on {node}{since}{before}. {peer} is in sync, but would run the \
+             module with a different configuration than {node}.",
             "{lost}",
-            "Apply the configuration on {peer}: run `understudy stop {module} --node {peer}`, then `understudy reload` on that node, then `understudy start {module} --node {peer}`. If the files differ, run `understudy config push` first.",
+            "Apply the configuration on {peer}: run `understudy stop {module} --node {peer}`, \
+             then `understudy reload` on that node, then `understudy start {module} --node \
+             {peer}`. If the files differ, run `understudy config push` first.",
         ),
         Case::QuorumAway => (
             Warning,
             "quorum_away",
-            "{module} is running on {node}{since}{before}. {peer} is in sync but may not take over while {quorum} is unreachable.",
+            "{module} is running on {node}{since}{before}. {peer} is in sync but may not take \
+             over while {quorum} is unreachable.",
             "{lost}",
             "Restore {quorum}. Until then, keep {node} running.",
         ),
         Case::PeerCannotReachQuorum => (
             Warning,
             "cannot_ask",
-            "{module} is running on {node}{since}{before}. {peer} is in sync but would not take over: {why}.",
+            "{module} is running on {node}{since}{before}. {peer} is in sync but would not take \
+             over: {why}.",
             "{lost}",
-            "On {peer}, check the quorum's address, any firewall in between, and the files named in [quorum] of cluster.toml. Until this is fixed, keep {node} running.",
+            "On {peer}, check the quorum's address, any firewall in between, and the files named \
+             in [quorum] of cluster.toml. Until this is fixed, keep {node} running.",
         ),
         Case::PeerDaemonGone => (
             Warning,
             "peer_daemon_gone",
-            "{module} is running on {node}{since}{before}. {peer} still receives every change, but it would not take over because its daemon does not respond.",
+            "{module} is running on {node}{since}{before}. {peer} still receives every change, \
+             but it would not take over because its daemon does not respond.",
             "{lost}",
             "Run `systemctl start understudy` on {peer}.",
         ),
         Case::DaemonGone => (
             Warning,
             "daemon_gone",
-            "{module} is running on {node} without supervision, because the daemon there does not respond. If the application fails, it is neither restarted nor failed over.",
+            "{module} is running on {node} without supervision, because the daemon there does \
+             not respond. If the application fails, it is neither restarted nor failed over.",
             "{followed}",
             "Run `systemctl start understudy` on {node}. This does not interrupt {module}.",
         ),
         Case::Unsupervised => (
             Warning,
             "daemon_gone",
-            "{module} is running on this node without supervision, because the daemon is not running. If the application fails, it is neither restarted nor failed over.",
+            "{module} is running on this node without supervision, because the daemon is not \
+             running. If the application fails, it is neither restarted nor failed over.",
             "",
             "Run `systemctl start understudy`. This does not interrupt {module}.",
         ),
         Case::SecondaryUnsupervised => (
             Warning,
             "daemon_gone",
-            "This node receives every change of {module}, but it would not take over because its daemon is not running.",
+            "This node receives every change of {module}, but it would not take over because its \
+             daemon is not running.",
             "",
             "Run `systemctl start understudy`.",
         ),
         Case::BothServe => (
             Critical,
             "both_serve",
-            "Split brain: {module} is running on both nodes, and each has changes that the other lacks.",
-            "Nothing is lost yet. One node's changes must be replaced; they are saved as a conflict copy.",
-            "Compare the data on both nodes, then promote the node whose changes you want to keep: `understudy promote {module} --node {node} --accept split`.",
+            "Split brain: {module} is running on both nodes, and each has changes that the other \
+             lacks.",
+            "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
+             conflict copy.",
+            "Compare the data on both nodes, then promote the node whose changes you want to \
+             keep: `understudy promote {module} --node {node} --accept split`.",
         ),
 
         Case::Stopped => (
@@ -265,7 +295,8 @@ pub fn template_for(case: Case) -> MessageTemplate {
             "stopped_and_silent",
             "{module} is down: {down}. {silent}, and an operator has stopped the module on {node}.",
             "Nothing is lost, provided that {peer} comes back.",
-            "If {node} has the newest data, run `understudy start {module} --node {node}`. Otherwise bring {peer} back.",
+            "If {node} has the newest data, run `understudy start {module} --node {node}`. \
+             Otherwise bring {peer} back.",
         ),
         Case::Moving => (
             Critical,
@@ -279,14 +310,16 @@ pub fn template_for(case: Case) -> MessageTemplate {
             "gave_up",
             "{module} is down: {down}. {node} gave up: {why}.",
             "{complete}",
-            "Fix the cause, then run `understudy reset {module}` and `understudy start {module} --node {node}`.",
+            "Fix the cause, then run `understudy reset {module}` and `understudy start {module} \
+             --node {node}`.",
         ),
         Case::Exhausted => (
             Critical,
             "exhausted",
             "{module} is down: {down}. The application failed too often on {node}: {why}.",
             "{complete}",
-            "Fix the cause, then run `understudy reset {module}`. The module then starts automatically.",
+            "Fix the cause, then run `understudy reset {module}`. The module then starts \
+             automatically.",
         ),
         Case::CannotStart => (
             Critical,
@@ -300,61 +333,79 @@ pub fn template_for(case: Case) -> MessageTemplate {
             "check_waits",
             "{module} is down: {down}. A failing check has suspended it: {why}.",
             "{complete}",
-            "Fix the cause of the failing check, and {module} starts automatically. To start it regardless, run `understudy checks off {module}`.",
+            "Fix the cause of the failing check, and {module} starts automatically. To start it \
+             regardless, run `understudy checks off {module}`.",
         ),
         Case::FirstStart => (
             Critical,
             "first_start",
-            "{module} has never run, because no node has been chosen as the source of the initial data.",
+            "{module} has never run, because no node has been chosen as the source of the \
+             initial data.",
             "",
-            "Run `understudy promote {module} --accept first` on the node that has the correct data. The other node's directory becomes a copy of it.",
+            "Run `understudy promote {module} --accept first` on the node that has the correct \
+             data. The other node's directory becomes a copy of it.",
         ),
         Case::Outdated => (
             Critical,
             "outdated",
-            "{module} is down: {down}. {silent}, and {peer} has the newest data. {node} does not start on its outdated copy.",
+            "{module} is down: {down}. {silent}, and {peer} has the newest data. {node} does not \
+             start on its outdated copy.",
             "Nothing is lost, provided that {peer} comes back.",
-            "Bring {peer} back, and {module} starts automatically. Only if that node is permanently lost, run `understudy promote {module} --node {node} --accept outdated`, which gives up its newest changes.",
+            "Bring {peer} back, and {module} starts automatically. Only if that node is \
+             permanently lost, run `understudy promote {module} --node {node} --accept \
+             outdated`, which gives up its newest changes.",
         ),
         Case::MayBeOutdated => (
             Critical,
             "may_be_outdated",
             "{module} is down: {down}. {silent} and may have newer data, so {node} does not start.",
             "Nothing is lost, provided that {peer} comes back.",
-            "Bring {peer} back, and {module} starts automatically. Only if that node is permanently lost, run `understudy promote {module} --node {node} --accept outdated`, which gives up any changes that only {peer} has.",
+            "Bring {peer} back, and {module} starts automatically. Only if that node is \
+             permanently lost, run `understudy promote {module} --node {node} --accept \
+             outdated`, which gives up any changes that only {peer} has.",
         ),
         Case::Incomplete => (
             Critical,
             "incomplete",
-            "{module} is down: {down}. The copy on {node} is unusable, because its resync did not complete.",
+            "{module} is down: {down}. The copy on {node} is unusable, because its resync did \
+             not complete.",
             "Nothing is lost, provided that {peer} comes back.",
-            "Bring {peer} back, and {module} starts automatically. If that node is permanently lost, restore the pre-resync snapshot with `understudy kept {module} restore --node {node}`, then run `understudy promote {module} --node {node} --accept outdated`.",
+            "Bring {peer} back, and {module} starts automatically. If that node is permanently \
+             lost, restore the pre-resync snapshot with `understudy kept {module} restore --node \
+             {node}`, then run `understudy promote {module} --node {node} --accept outdated`.",
         ),
         Case::Split => (
             Critical,
             "split",
             "{module} is down: {down}. Split brain: each node has changes that the other lacks.",
-            "Nothing is lost yet. One node's changes must be replaced; they are saved as a conflict copy.",
-            "Compare the data on both nodes, then promote the node whose changes you want to keep: `understudy promote {module} --node NODE --accept split`.",
+            "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
+             conflict copy.",
+            "Compare the data on both nodes, then promote the node whose changes you want to \
+             keep: `understudy promote {module} --node NODE --accept split`.",
         ),
         Case::FenceFailed => (
             Critical,
             "fence_failed",
             "{module} accepts no writes. On {node}, {why}.",
             "{node} acknowledges nothing until {peer} is fenced or reachable again.",
-            "Repair the network or the fence device; fencing is retried automatically. If you have verified that {peer} is powered off, run `understudy fence confirm {peer}` on {node}.",
+            "Repair the network or the fence device; fencing is retried automatically. If you \
+             have verified that {peer} is powered off, run `understudy fence confirm {peer}` on \
+             {node}.",
         ),
         Case::PromotionWaits => (
             Critical,
             "promotion_waits",
-            "{module} is down: {down}. {silent}, and {node} does not take over because automatic failover is off.",
+            "{module} is down: {down}. {silent}, and {node} does not take over because automatic \
+             failover is off.",
             "Nothing is lost, provided that {peer} comes back.",
-            "Bring {peer} back, or fail over to {node} with `understudy promote {module} --node {node}`.",
+            "Bring {peer} back, or fail over to {node} with `understudy promote {module} --node \
+             {node}`.",
         ),
         Case::NewestStopped => (
             Critical,
             "newest_stopped",
-            "{module} is down: {down}. {peer} has the newest data but is stopped, and {node} does not start on its outdated copy.",
+            "{module} is down: {down}. {peer} has the newest data but is stopped, and {node} \
+             does not start on its outdated copy.",
             "Nothing is lost: the newest data is on {peer}.",
             "Run `understudy start {module} --node {peer}`.",
         ),
@@ -404,7 +455,8 @@ pub fn data_loss_text(had_all_writes: Option<bool>, no_split_brain: bool) -> &'s
     match (had_all_writes, no_split_brain) {
         (Some(true), true) => "No acknowledged writes were lost.",
         (Some(true), false) => {
-            "No acknowledged writes were lost. (If {peer} is partitioned and still serving clients, its changes are saved as a conflict copy when it reconnects.)"
+            "No acknowledged writes were lost. (If {peer} is partitioned and still serving \
+             clients, its changes are saved as a conflict copy when it reconnects.)"
         }
         (Some(false), _) => {
             "Changes may be missing: an operator promoted {node} without the newest data."
@@ -415,7 +467,8 @@ pub fn data_loss_text(had_all_writes: Option<bool>, no_split_brain: bool) -> &'s
 
 /// The text of `{lost}` if a conflict copy was created since the service started. Writes
 /// acknowledged on that node are not in the served data.
-pub const CONFLICT_COPY_CREATED: &str = "Data that differed between the nodes was saved as a conflict copy: `understudy kept {module}` shows where, and how to use it.";
+pub const CONFLICT_COPY_CREATED: &str = "Data that differed between the nodes was saved as a \
+     conflict copy: `understudy kept {module}` shows where, and how to use it.";
 
 /// The text of `{followed}`: the primary's daemon is down, but the secondary is in sync and still
 /// connected.

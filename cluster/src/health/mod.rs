@@ -491,7 +491,8 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
         };
         let size = format_bytes(size);
         let text = format!(
-            "{name} has conflict copies{location}: {count}, {size}; `understudy kept {name}` shows how to use or remove them"
+            "{name} has conflict copies{location}: {count}, {size}; `understudy kept {name}` \
+             shows how to use or remove them"
         );
         found.warn("kept", text);
     }
@@ -526,7 +527,8 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
     for on in module.nodes.iter().filter(|on| on.reachable) {
         for cause in &on.unreached {
             let text = format!(
-                "{name} is running, but {} cannot reach it as a client would: {cause}. Check the addresses on which the application listens, and the firewalls",
+                "{name} is running, but {} cannot reach it as a client would: {cause}. Check the \
+                 addresses on which the application listens, and the firewalls",
                 on.node
             );
             // The primary cannot reach the application at that address either.
@@ -561,9 +563,9 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
         found.warn(
             "copies_differ",
             format!(
-                "the copies of {name} differ (differences found by the last verify: {count}), and \
-                 either may be the damaged one; choose the source with `understudy verify {name} \
-                 --repair --source NODE`"
+                "the copies of {name} differ (differences found by the last verify: {count}), \
+                 and either may be the damaged one; choose the source with `understudy verify \
+                 {name} --repair --source NODE`"
             ),
         );
     }
@@ -615,7 +617,8 @@ fn check_drift(module: &ModuleStatus, found: &mut Findings) {
             String::new()
         };
         let text = format!(
-            "outside the replicated data of {}, {} and {} differ in {}{more}: make them identical, or clients will be affected after a failover",
+            "outside the replicated data of {}, {} and {} differ in {}{more}: make them \
+             identical, or clients will be affected after a failover",
             module.name,
             one.node,
             other.node,
@@ -652,7 +655,8 @@ fn check_engine_versions(module: &ModuleStatus, found: &mut Findings) {
     if !outdated.is_empty() {
         let (name, nodes) = (&module.name, outdated.join(" and "));
         let text = format!(
-            "the engine of {name} is still running the version from before the upgrade {nodes}: run `understudy swap {name}` to complete the upgrade"
+            "the engine of {name} is still running the version from before the upgrade {nodes}: \
+             run `understudy swap {name}` to complete the upgrade"
         );
         found.warn("engine_outdated", text);
     }
@@ -663,7 +667,11 @@ fn check_engine_versions(module: &ModuleStatus, found: &mut Findings) {
 fn check_quorum_configured(status: &ClusterStatus, found: &mut Findings) {
     let mirrors = status.modules.iter().any(ModuleStatus::is_mirror);
     if mirrors && status.quorum.kind == "none" && status.quorum.is_explicit == Some(false) {
-        let text = "no quorum is configured, so a network partition causes split brain: both nodes continue, and one node's changes are saved as a conflict copy when they reconnect. To prevent that, add a witness on a third machine with `understudy invite --witness`. If this is intended, set `kind = \"none\"` in [quorum] of cluster.toml";
+        let text = "no quorum is configured, so a network partition causes split brain: both \
+             nodes continue, and one node's changes are saved as a conflict copy when they \
+             reconnect. To prevent that, add a witness on a third machine with `understudy \
+             invite --witness`. If this is intended, set `kind = \"none\"` in [quorum] of \
+             cluster.toml";
         found.found.push(Finding {
             level: Level::Ok,
             code: "no_quorum".into(),
@@ -681,10 +689,15 @@ fn check_config_digests(module: &ModuleStatus, found: &mut Findings) {
     });
     let Some(first) = known.next() else { return };
     if known.any(|digest| digest != first) {
-        found.warn("files_differ", format!(
-            "the configuration of {} differs between the nodes: compare it with `understudy config diff` and update it with `understudy config push`; to apply it on a node, stop the module there and run `understudy reload`",
-            module.name
-        ));
+        found.warn(
+            "files_differ",
+            format!(
+                "the configuration of {} differs between the nodes: compare it with `understudy \
+                 config diff` and update it with `understudy config push`; to apply it on a \
+                 node, stop the module there and run `understudy reload`",
+                module.name
+            ),
+        );
     }
 }
 
@@ -731,7 +744,11 @@ fn check_nodes(status: &ClusterStatus, found: &mut Findings) {
         {
             found.warn(
                 "cluster_file_differs",
-                format!("cluster.toml differs between {} and {name}: run `understudy config diff`, then `understudy config push`", status.node),
+                format!(
+                    "cluster.toml differs between {} and {name}: run `understudy config diff`, \
+                     then `understudy config push`",
+                    status.node
+                ),
             );
         }
     }

@@ -53,17 +53,23 @@ pub fn predict_steps(
     };
     let overwrite_step = |node: &str, leader: &str| {
         format!(
-            "{node} receives the data of {leader}; the data that this replaces is saved as a conflict copy."
+            "{node} receives the data of {leader}; the data that this replaces is saved as a \
+             conflict copy."
         )
     };
     let degraded_step = |node: &str, leader: &str| {
         format!(
-            "{leader} serves without a second copy until {node} is back and the module is started there."
+            "{leader} serves without a second copy until {node} is back and the module is \
+             started there."
         )
     };
     let failback_step = |node: &str| {
-        (failback_node == Some(node) && module.failover)
-            .then(|| format!("Later the application moves back to {node} automatically, because failback is enabled."))
+        (failback_node == Some(node) && module.failover).then(|| {
+            format!(
+                "Later the application moves back to {node} automatically, because failback is \
+                 enabled."
+            )
+        })
     };
     let mut steps = Vec::new();
     match request {

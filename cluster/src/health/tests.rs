@@ -79,7 +79,7 @@ fn all_messages_match_the_snapshot() {
         text += "\n";
     }
     insta::with_settings!({ snapshot_path => ".", prepend_module_to_snapshot => false, omit_expression => true }, {
-        insta::assert_snapshot!("words", text);
+        insta::assert_snapshot!("messages", text);
     });
 }
 
@@ -95,7 +95,9 @@ fn unreachable_peer_is_reported_with_the_outage() {
     module["nodes"][0]["service"]["away_seconds"] = json!(10.2);
     assert_eq!(
         health_of(&module).to_string(),
-        "pg is running on node1 (since 17:44:00 UTC). node2 has been unreachable since 17:43:50 UTC; the service was unavailable for 10 s. No acknowledged writes were lost. There is no second copy: check node2. It resynchronises automatically when it is back."
+        "pg is running on node1 (since 17:44:00 UTC). node2 has been unreachable since 17:43:50 \
+         UTC; the service was unavailable for 10 s. No acknowledged writes were lost. There is \
+         no second copy: check node2. It resynchronises automatically when it is back."
     );
     module["nodes"][0]["service"]["whole"] = Value::Null;
     assert_eq!(
@@ -285,7 +287,8 @@ fn outdated_engines_are_reported() {
     let found = super::findings(&serde_json::from_value(status).unwrap());
     assert_eq!(
         found[0].text,
-        "the engine of pg is still running the version from before the upgrade on node2 (engine: 0.1.0, daemon: 0.2.0): run `understudy swap pg` to complete the upgrade"
+        "the engine of pg is still running the version from before the upgrade on node2 (engine: \
+         0.1.0, daemon: 0.2.0): run `understudy swap pg` to complete the upgrade"
     );
 }
 

@@ -127,7 +127,8 @@ impl Profile {
             Some("degrade must be at least four times pulse: one lost heartbeat is not a failure")
         } else if self.promote < self.degrade + self.peer_timeout.max(self.heartbeat_interval * 2) {
             Some(
-                "promote must exceed degrade by at least patience and by at least twice pulse: a link failure must not move the application",
+                "promote must exceed degrade by at least patience and by at least twice pulse: a \
+                 link failure must not move the application",
             )
         } else if self.suspend_timeout < self.promote {
             Some("hold must not be shorter than promote")

@@ -137,7 +137,8 @@ fn connect_and_prove(at: SocketAddr, code: &Code) -> Result<(SecureConnection, V
     loop {
         let stream = connect_replication(&[at], INVITATION_ENDPOINT).map_err(|err| {
             let hint = format!(
-                "run `understudy invite` on {}, and make sure that its port {} is reachable from this machine",
+                "run `understudy invite` on {}, and make sure that its port {} is reachable from \
+                 this machine",
                 at.ip(),
                 at.port()
             );

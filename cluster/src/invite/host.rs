@@ -320,7 +320,8 @@ impl Host {
                 }
                 InvitationEvent::Lost(machine) => {
                     let reason = format!(
-                        "{} was sent the configuration but disconnected before confirming that it was written",
+                        "{} was sent the configuration but disconnected before confirming that \
+                         it was written",
                         machine.name
                     );
                     let hint = "check that machine, then invite it again";
@@ -576,7 +577,8 @@ pub(super) fn admit_node(
         Some(node) if node.id == me => {
             return Err(refusal(
                 format!("the request comes from an address of {} itself", node.name),
-                "run `understudy join` on the other machine, with --address if it has several addresses",
+                "run `understudy join` on the other machine, with --address if it has several \
+                 addresses",
             ));
         }
         Some(node) if request.name.as_ref().is_some_and(|name| *name != node.name) => {

@@ -143,8 +143,8 @@ pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
 /// Kills the session of `leader` and every session that one of its descendants has created.
 ///
 /// Fence agents that log in through a pseudo-terminal run their client in a session of its own. If
-/// it survived, it could power the peer off long after the attempt was reported as failed. A process
-/// that has left its session and whose parent has already exited cannot be found.
+/// it survived, it could power the peer off long after the attempt was reported as failed. A
+/// process that has left its session and whose parent has already exited cannot be found.
 fn kill_tree(leader: ProcessIdentity) {
     /// Bounds the search if processes are created faster than they are stopped.
     const MAX_DEPTH: usize = 16;
@@ -665,8 +665,9 @@ mod tests {
     fn daemon_process_settings_are_not_inherited() {
         testbed::require_root();
         const INSIDE: &str = "UNDERSTUDY_TEST_ODD";
-        let inspect_script = "cat /proc/self/limits /proc/self/status; ls -l /proc/self/fd; env; echo oom $(cat /proc/self/oom_score_adj); \
-                    echo umask $(umask); echo nice $(nice); echo slack $(cat /proc/$$/timerslack_ns); echo io $(ionice -p $$)";
+        let inspect_script = "cat /proc/self/limits /proc/self/status; ls -l /proc/self/fd; env; \
+             echo oom $(cat /proc/self/oom_score_adj); echo umask $(umask); echo nice $(nice); \
+             echo slack $(cat /proc/$$/timerslack_ns); echo io $(ionice -p $$)";
         if std::env::var_os(INSIDE).is_some() {
             fsrepl::sys::set_timer_slack(Duration::from_millis(5));
             let temp = tempfile::tempdir().unwrap();
@@ -678,7 +679,10 @@ mod tests {
             )]
             return println!("{}", fs::read_to_string(temp.path().join("said")).unwrap());
         }
-        let wrapper_script = "trap '' HUP INT USR1; umask 077; ulimit -c unlimited; ulimit -Sn 777; ulimit -Ss 4096; ulimit -l 64; echo 700 > /proc/self/oom_score_adj; exec 7< /dev/zero; exec nice -n 5 ionice -c 3 \"$0\" --exact module::process::tests::daemon_process_settings_are_not_inherited --nocapture";
+        let wrapper_script = "trap '' HUP INT USR1; umask 077; ulimit -c unlimited; ulimit -Sn \
+             777; ulimit -Ss 4096; ulimit -l 64; echo 700 > /proc/self/oom_score_adj; exec 7< \
+             /dev/zero; exec nice -n 5 ionice -c 3 \"$0\" --exact \
+             module::process::tests::daemon_process_settings_are_not_inherited --nocapture";
         let test = std::env::current_exe().unwrap();
         let output = Command::new("sh")
             .args(["-c", wrapper_script])

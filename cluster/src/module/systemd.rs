@@ -84,7 +84,8 @@ impl Systemd {
         };
         // Applications must be stopped before the engines to which they write.
         let scope = format!(
-            "understudy-{module}-engine-{first}.scope fail 4 Slice s {ENGINES_SLICE} CollectMode s inactive-or-failed"
+            "understudy-{module}-engine-{first}.scope fail 4 Slice s {ENGINES_SLICE} CollectMode \
+             s inactive-or-failed"
         );
         let ordering = format!(
             "Before as 2 {DAEMON_UNIT} {APPLICATIONS_SLICE} PIDs au {} {} 0",

@@ -139,9 +139,9 @@ impl DropIns {
 
 /// Returns the drop-in that is stored at `path`. It is the same on both nodes.
 ///
-/// A condition that merely fails either makes `systemctl start` report success (exit codes up to
-/// 254) or triggers `Restart=`, whose messages then hide the explanation (255). Cancelling the start
-/// job avoids both.
+/// A condition that merely fails either makes `systemctl start` report success (exit codes up
+/// to 254) or triggers `Restart=`, whose messages then hide the explanation (255). Cancelling the
+/// start job avoids both.
 fn render(module: &str, path: &Path, directories: &[PathBuf]) -> String {
     let arguments: Vec<String> = std::iter::once(path)
         .chain(directories.iter().map(PathBuf::as_path))

@@ -135,7 +135,8 @@ pub enum CallError {
     /// The request was at least partly sent, and then the connection closed. It may have been
     /// executed.
     #[error(
-        "the connection closed before the response: {0}; the request may or may not have been executed"
+        "the connection closed before the response: {0}; the request may or may not have been \
+         executed"
     )]
     Interrupted(String),
     /// The request exceeds the message size limit.
@@ -392,7 +393,8 @@ fn open_connection(
             }
             match peer {
                 Some(peer) if other.node != Some(*peer) => Err(HandshakeError::Refusing(format!(
-                    "node {} responded at {address}, but cluster.toml assigns this address to another node",
+                    "node {} responded at {address}, but cluster.toml assigns this address to \
+                     another node",
                     other.name
                 ))),
                 _ => Ok(secure),

@@ -123,7 +123,8 @@ impl NodeIdentity {
     fn refusal_reason(&self, other: &NodeIdentity, serials: &Serials) -> Option<String> {
         if self.cluster != other.cluster {
             return Some(format!(
-                "this is node {} of the cluster {:?}, but {} belongs to the cluster {:?}; compare the name and addresses in cluster.toml",
+                "this is node {} of the cluster {:?}, but {} belongs to the cluster {:?}; \
+                 compare the name and addresses in cluster.toml",
                 self.name, self.cluster, other.name, other.cluster
             ));
         }
@@ -182,7 +183,11 @@ pub fn serial_date(serial: u32) -> String {
 /// nodes that refuse it.
 pub fn replaced_message(name: &str, serial: u32) -> String {
     format!(
-        "this server was replaced as node {name} on {}, and its data is not used. To rejoin it with a full initial sync: turn off its replacement, run `understudy node replace {name}` on another node, copy the configuration from that node, move .understudy out of the replicated directories (it contains the conflict copies), remove `replicas` from the state directory on this server, and start the daemon",
+        "this server was replaced as node {name} on {}, and its data is not used. To rejoin it \
+         with a full initial sync: turn off its replacement, run `understudy node replace \
+         {name}` on another node, copy the configuration from that node, move .understudy out of \
+         the replicated directories (it contains the conflict copies), remove `replicas` from \
+         the state directory on this server, and start the daemon",
         serial_date(serial)
     )
 }

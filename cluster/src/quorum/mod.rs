@@ -45,7 +45,7 @@ impl QuorumKind {
     /// Returns a noun phrase for use in messages.
     pub fn description(self) -> &'static str {
         match self {
-            QuorumKind::None => "nobody",
+            QuorumKind::None => "no quorum",
             QuorumKind::Witness => "the witness",
             QuorumKind::Tiebreaker => "the tiebreaker address",
         }

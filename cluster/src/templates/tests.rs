@@ -316,7 +316,8 @@ fn errors_describe_the_expected_input() {
             .to_string()
     };
     assert!(error_for("postgres", &[]).contains(
-        "unknown template 'postgres': the available templates are mirror, farm, service, postgresql, "
+        "unknown template 'postgres': the available templates are mirror, farm, service, \
+         postgresql, "
     ));
     assert!(
         error_for("postgresql", &[("adress", "10.0.0.1/24")])

@@ -274,7 +274,8 @@ impl EtcdStore {
                         && found.is_some()
                     {
                         tracing::warn!(
-                            "etcd was restored to an older state: its records are no longer valid, and in-sync pairs will register again"
+                            "etcd was restored to an older state: its records are no longer \
+                             valid, and in-sync pairs will register again"
                         );
                     }
                 }

@@ -425,7 +425,8 @@ impl ClusterStore {
                 Arc::new(WitnessedCluster::blank(&self.state, &ring).map_err(transient_error)?),
             )),
             (Some(one), Some(other)) => Err(KeyFileError::Invalid(format!(
-                "its keys belonged to two clusters ({} and {}): use a separate file for each cluster",
+                "its keys belonged to two clusters ({} and {}): use a separate file for each \
+                 cluster",
                 one.path().display(),
                 other.path().display()
             ))),

@@ -42,7 +42,8 @@ impl Disk for LogFile {
             match write_at(&self.file, blocks, offset, ReadWriteFlags::DSYNC) {
                 Err(Errno::OPNOTSUPP) => {
                     tracing::warn!(
-                        "the file system does not support synchronous writes: the activity log uses fdatasync"
+                        "the file system does not support synchronous writes: the activity log \
+                         uses fdatasync"
                     );
                     self.dsync = false;
                 }
@@ -146,7 +147,8 @@ impl<D: AsFd> LogDirectory for DiskDirectory<D> {
         let file = match rustix::fs::openat(&self.0, name, flags | OFlags::DIRECT, Mode::empty()) {
             Err(Errno::INVAL) => {
                 tracing::warn!(
-                    "the file system does not support direct I/O: the activity log uses the page cache"
+                    "the file system does not support direct I/O: the activity log uses the page \
+                     cache"
                 );
                 rustix::fs::openat(&self.0, name, flags, Mode::empty())?
             }

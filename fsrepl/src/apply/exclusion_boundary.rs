@@ -39,7 +39,8 @@ type EntryRef<'a> = (ObjectId, &'a OsStr);
 
 /// The disconnect reason that is reported when a directory tree or a large file crosses the
 /// boundary.
-const RESYNC_REQUIRED_REASON: &str = "a directory or large file was moved between an excluded and a replicated path; the secondary will be resynced";
+const RESYNC_REQUIRED_REASON: &str = "a directory or large file was moved between an excluded \
+     and a replicated path; the secondary will be resynced";
 
 /// The effect of a rename on the set of excluded objects.
 pub(super) struct BoundaryCrossing {

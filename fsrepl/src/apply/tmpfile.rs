@@ -57,7 +57,8 @@ impl ReplicatedDir {
         (parent, name): (ObjectId, &OsStr),
         done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        // The link would be refused, and the secondary could not remove a staged copy with these flags.
+        // The link would be refused, and the secondary could not remove a staged copy with these
+        // flags.
         let is_locked =
             |file: Arc<OpenObject>| flags::get(&file).unwrap_or(0) & flags::LOCKING != 0;
         if self.objects.get_or_open(id).is_ok_and(is_locked) {

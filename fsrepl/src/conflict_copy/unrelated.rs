@@ -36,7 +36,8 @@ pub fn record_move_intent(meta_dir: impl AsFd, generation: Uuid, reason: &str) -
         .into_iter()
         .find(|tree| tree.moving == Some(MoveStage::Names));
     match pending {
-        // A visible manifest need not be durable: the attempt that wrote it may have failed to flush.
+        // A visible manifest need not be durable: the attempt that wrote it may have failed to
+        // flush.
         Some(tree) => tree.store(&open_copies_dir(meta_dir)?),
         None => create_pending_copy(meta_dir, generation, reason),
     }

@@ -173,7 +173,8 @@ impl Filesystem for Device {
                 .is_err()
         {
             tracing::warn!(
-                "idmapped mounts of this directory are unavailable: they require Linux 6.12 or later; other functions are not affected"
+                "idmapped mounts of this directory are unavailable: they require Linux 6.12 or \
+                 later; other functions are not affected"
             );
         }
         for capability in CAPABILITIES {

@@ -156,12 +156,15 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
         (Relation::Replaced, _) => refuse(
             "replaced",
             "this disk was replaced: the other node now replicates to another disk",
-            "to rejoin with a full copy, move .understudy (which holds any conflict copies) out of this directory and remove its record from the state directory; the directory's content is then saved as a conflict copy",
+            "to rejoin with a full copy, move .understudy (which holds any conflict copies) out \
+             of this directory and remove its record from the state directory; the directory's \
+             content is then saved as a conflict copy",
         ),
         (Relation::SenderReplaced, _) => refuse(
             "sender_replaced",
             "the sender's disk has been replaced by another one",
-            "make the sender the secondary: move .understudy out of its directory and remove its record from the state directory on that node",
+            "make the sender the secondary: move .understudy out of its directory and remove its \
+             record from the state directory on that node",
         ),
         (Relation::SenderIncomplete, _) => refuse(
             "sender_incomplete",
@@ -186,7 +189,8 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
         ),
         (Relation::Same, _) if sender.lost_power && has_all_acked_writes(local) => refuse(
             "sender_lost_power",
-            "the sender's machine crashed while both nodes were in sync, and this node did not: some acknowledged writes may exist only here",
+            "the sender lost unflushed writes (crash or disk error) while both nodes were in \
+             sync: some acknowledged writes may exist only here",
             "run `understudy mount` on this node and `understudy receive` on the other",
         ),
         (Relation::Same, _) => preserving(accept(
@@ -201,8 +205,11 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
         )),
         (Relation::Newer, _) => refuse(
             "local_newer",
-            "this node's data is newer: it continued from the sender's generation without the sender",
-            "run `understudy mount` on this node and `understudy receive` on the other; to discard the changes that only this node has, move .understudy out of this directory and start with --discard-local",
+            "this node's data is newer: it continued from the sender's generation without the \
+             sender",
+            "run `understudy mount` on this node and `understudy receive` on the other; to \
+             discard the changes that only this node has, move .understudy out of this directory \
+             and start with --discard-local",
         ),
         (Relation::Diverged, true) => {
             let reason = with_compare_note(
@@ -212,7 +219,8 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
             preserving(accept("local_discarded", reason, compare_mode))
         }
         (Relation::Foreign | Relation::Unmarked, true) => {
-            let reason = "the local data is saved as a conflict copy and replaced because of --discard-local";
+            let reason = "the local data is saved as a conflict copy and replaced because of \
+                 --discard-local";
             with_preservation(
                 Preserve::Everything,
                 accept("local_discarded", reason, Compare::Attributes),
@@ -220,8 +228,10 @@ pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admiss
         }
         (Relation::Diverged, false) => refuse(
             "diverged",
-            "split brain: both nodes continued independently, and each has changes that the other lacks",
-            "choose the node whose data to keep, and start `understudy receive` on the other one with --discard-local",
+            "split brain: both nodes continued independently, and each has changes that the \
+             other lacks",
+            "choose the node whose data to keep, and start `understudy receive` on the other one \
+             with --discard-local",
         ),
         (Relation::Foreign, false) => refuse(
             "other_set",
@@ -241,7 +251,8 @@ fn with_compare_note(reason: &str, compare: Compare) -> String {
         Compare::Changed => format!("{reason}: only the changed data is compared"),
         Compare::Attributes | Compare::Content => {
             format!(
-                "{reason}, but the activity log does not cover all differences: everything is compared"
+                "{reason}, but the activity log does not cover all differences: everything is \
+                 compared"
             )
         }
     }

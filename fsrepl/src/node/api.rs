@@ -240,7 +240,8 @@ pub struct EngineView {
 /// The reason code of a secondary that cannot preserve its data, and therefore declines the resync.
 pub const RESYNC_BLOCKED: &str = "resync_blocked";
 
-/// The key in [`Status::counters`] that counts the sessions which the secondary ended with an error.
+/// The key in [`Status::counters`] that counts the sessions which the secondary ended with an
+/// error.
 pub const SECONDARY_FAILURES: &str = "secondary_failures";
 
 /// The reason codes with which a secondary of an earlier version, which reports no cause, refuses

@@ -93,7 +93,8 @@ pub(super) fn remove(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
             "connect the primary so that the move completes, then try again",
         )),
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
-            let hint = "start the module, or make its directories writable with `understudy unguard`, then try again";
+            let hint = "start the module, or make its directories writable with `understudy \
+                 unguard`, then try again";
             Err(Failure::new(
                 FailureKind::Refused,
                 format!("cannot remove {id}"),
@@ -140,8 +141,8 @@ pub fn list_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
     })
 }
 
-/// Walks the replicated directory `dir`. Returns `None` if it cannot be read, which must not prevent
-/// a waiver: a failing disk is one reason for it.
+/// Walks the replicated directory `dir`. Returns `None` if it cannot be read, which must not
+/// prevent a waiver: a failing disk is one reason for it.
 pub(super) fn data_at_risk(dir: &Path) -> Option<DataAtRisk> {
     credentials::as_root();
     let (total, newest_files) = std::fs::File::open(dir)

@@ -368,8 +368,8 @@ pub fn decode_response<A: DeserializeOwned>(
     response_value: Value,
 ) -> Result<A, Failure> {
     serde_json::from_value(response_value).map_err(|err| {
-        let hint =
-            "it runs another version; use that version's command line, or restart it when convenient";
+        let hint = "it runs another version; use that version's command line, or restart it when \
+             convenient";
         Failure::new(
             FailureKind::Failed,
             format!("cannot decode the response of `{name}`"),
@@ -457,7 +457,8 @@ fn call_failure(run: &Path, name: &str, timeout: Duration, error: &io::Error) ->
     };
     let operation = format!("cannot reach the engine `{name}`");
     let start = format!(
-        "start `understudy mount` or `understudy receive` with that name, or specify its --run (currently {})",
+        "start `understudy mount` or `understudy receive` with that name, or specify its --run \
+         (currently {})",
         run.display()
     );
     let failure = match error.kind() {

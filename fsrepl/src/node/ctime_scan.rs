@@ -107,7 +107,8 @@ pub fn spawn_scanner(
             match recent_span(&meta_dir, exposed_at.elapsed() + UNGUARDED_SCAN_WINDOW) {
                 Ok(span) => run_scan(span),
                 Err(err) => {
-                    tracing::error!(%err, "failed to scan for out-of-band modifications; compare both nodes with `understudy verify`")
+                    tracing::error!(%err, "failed to scan for out-of-band modifications; compare \
+                         both nodes with `understudy verify`")
                 }
             }
         }

@@ -50,7 +50,8 @@ fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let reason = format!("it is in use by {}", holders::describe(&holders));
-    let hint = "stop these processes first (a service with `systemctl disable --now` on both servers): files that they have open would not be replicated";
+    let hint = "stop these processes first (a service with `systemctl disable --now` on both \
+         servers): files that they have open would not be replicated";
     Err(Failure::new(
         FailureKind::Refused,
         format!("cannot take over {}", dir.display()),
@@ -134,7 +135,8 @@ pub(super) fn unmount(
         let description = holders::describe(&users);
         if !users.is_empty() && description != reported {
             report(EngineEvent::Notice(format!(
-                "{} is still in use by {description}: stop them, or send the signal again to force the unmount",
+                "{} is still in use by {description}: stop them, or send the signal again to \
+                 force the unmount",
                 dir.display()
             )));
             reported = description;
@@ -212,7 +214,8 @@ fn disconnect_mount_copies(
             let users = holders::describe(&users);
             let hint = "stop them, or send the signal again to force the unmount";
             report(EngineEvent::Notice(format!(
-                "{} is still in use through a detached mount or another mount namespace by {users}: {hint}",
+                "{} is still in use through a detached mount or another mount namespace by \
+                 {users}: {hint}",
                 dir.display()
             )));
             reported = true;

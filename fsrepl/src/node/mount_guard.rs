@@ -359,9 +359,14 @@ impl MountGuard {
             fs::create_dir(target).is_ok()
         };
         let target = candidates.into_iter().find(free).ok_or_else(|| {
-            let near = self.relocation_path.parent().unwrap_or(&self.relocation_path).display();
+            let near = self
+                .relocation_path
+                .parent()
+                .unwrap_or(&self.relocation_path)
+                .display();
             io::Error::other(format!(
-                "another file system is mounted over it, and there is no free location to move it to in {near}"
+                "another file system is mounted over it, and there is no free location to move \
+                 it to in {near}"
             ))
         })?;
         move_mount(
@@ -416,7 +421,9 @@ impl MountRepair {
         for (kind, target) in &self.relocated {
             let target = target.display();
             sentences.push(format!(
-                "Another file system ({kind}) was mounted over {dir} and has been moved to {target}. Anything written to it in the meantime is there, and was not replicated."
+                "Another file system ({kind}) was mounted over {dir} and has been moved to \
+                 {target}. Anything written to it in the meantime is there, and was not \
+                 replicated."
             ));
         }
         if self.replica_remounted {
@@ -424,19 +431,33 @@ impl MountRepair {
                 "{dir} was unmounted while it was being replicated, and has been mounted again."
             ));
         } else if self.cover_restored || self.was_exposed && !primary {
-            sentences.push(format!("The read-only cover of {dir}, which only the primary may change, was unmounted and has been restored."));
+            sentences.push(format!(
+                "The read-only cover of {dir}, which only the primary may change, was unmounted \
+                 and has been restored."
+            ));
         }
         if self.other_dir_exposed {
-            sentences
-                .push("A different directory was briefly visible there. Anything written to it is now below the mount, and was not replicated.".into());
+            sentences.push(
+                "A different directory was briefly visible there. Anything written to it is now \
+                 below the mount, and was not replicated."
+                    .into(),
+            );
         }
         sentences.push(match (self.was_exposed, primary) {
             (true, true) => {
-                "Files could briefly be modified without replication. Any such changes are being located and sent to the other node.".into()
+                "Files could briefly be modified without replication. Any such changes are being \
+                 located and sent to the other node."
+                    .into()
             }
-            (true, false) => "Files could briefly be modified. Any such changes are being located and overwritten from the other node.".into(),
-            _ if self.other_dir_exposed || !self.relocated.is_empty() => "No earlier data was lost.".into(),
-            _ if primary => "No data was lost: attempts to write in the meantime failed with an error.".into(),
+            (true, false) => "Files could briefly be modified. Any such changes are being \
+                 located and overwritten from the other node."
+                .into(),
+            _ if self.other_dir_exposed || !self.relocated.is_empty() => {
+                "No earlier data was lost.".into()
+            }
+            _ if primary => {
+                "No data was lost: attempts to write in the meantime failed with an error.".into()
+            }
             _ => "Nothing was changed.".into(),
         });
         sentences.join(" ")

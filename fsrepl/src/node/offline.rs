@@ -146,7 +146,8 @@ impl OfflineReplica {
                 FailureKind::Failed,
                 operation,
                 error.to_string(),
-                "your files are untouched: repeat the command, or remove .understudy from the directory",
+                "your files are untouched: repeat the command, or remove .understudy from the \
+                 directory",
             )
         };
         let root = self

@@ -102,8 +102,8 @@ impl OutOfBand {
                     tracing::warn!(
                         changed = found.changed,
                         paths = ?found.paths,
-                        "modified while nothing was mounted; the secondary keeps its versions as a \
-                         conflict copy and is then resynchronised"
+                        "modified while nothing was mounted; the secondary keeps its versions as \
+                         a conflict copy and is then resynchronised"
                     );
                 }
                 if !stop.load(SeqCst) {

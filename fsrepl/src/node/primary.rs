@@ -94,7 +94,9 @@ fn run_replicated(
         .has_lost_cache(&boot_id().map_err(|error| replication_failure(&options.dir, error))?);
     if lost_power && options.alone {
         tracing::warn!(
-            "this host crashed while the replicas were in sync, so acknowledged but unflushed writes may exist only on the other node; continuing with the local data as requested"
+            "this host crashed while the replicas were in sync, so acknowledged but unflushed \
+             writes may exist only on the other node; continuing with the local data as \
+             requested"
         );
     }
     let (loss_sender, losses) = bounded(16);
@@ -207,15 +209,16 @@ fn run_replicated(
         .map_or(Ok(()), |()| ctime_scan::record_stop(&meta_dir));
     // Changes made from here on are detected at the next start.
     if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
-        tracing::warn!(%error, "failed to remove the read-only cover: the directory stays read-only until the next start");
+        tracing::warn!(%error, "failed to remove the read-only cover: the directory stays \
+             read-only until the next start");
     }
     drop(control);
     stop_recorded.map_err(|error| replication_failure(&options.dir, error))?;
     outcome
 }
 
-/// Drops the cached pages of the files in `dirty`. After a writeback error, pages that never reached
-/// the disk look clean. Serving them would hide the loss until the next reboot.
+/// Drops the cached pages of the files in `dirty`. After a writeback error, pages that never
+/// reached the disk look clean. Serving them would hide the loss until the next reboot.
 fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
     let files = objects
         .named_by(dirty)
@@ -279,7 +282,8 @@ fn check_may_serve(options: &MountOptions, found: Option<Identity>) -> Result<Id
     }
     let refused = |err: &str| {
         let hint = format!(
-            "make the node with the complete data the primary; to continue with the local data and lose the rest, remove {}/.understudy first",
+            "make the node with the complete data the primary; to continue with the local data \
+             and lose the rest, remove {}/.understudy first",
             options.dir.display()
         );
         Err(Failure::new(
@@ -388,7 +392,8 @@ fn serve(
     let drained = !fenced && shared.primary.drain_write_behind(LEAVE_TIMEOUT);
     if !fenced && !drained {
         tracing::error!(
-            "the secondary was lost during shutdown and may lack the last changes that were acknowledged early"
+            "the secondary was lost during shutdown and may lack the last changes that were \
+             acknowledged early"
         );
     }
     let detached = guard.release();

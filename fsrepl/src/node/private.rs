@@ -25,7 +25,8 @@ impl PrivateTree {
     pub fn open(dir: &Path) -> Result<PrivateTree, Failure> {
         if let Some(link) = mounts::find_untrusted_symlink(dir) {
             let reason = format!(
-                "{} is a symbolic link that root does not own, so its owner could redirect root's writes",
+                "{} is a symbolic link that root does not own, so its owner could redirect \
+                 root's writes",
                 link.display()
             );
             return Err(refused(

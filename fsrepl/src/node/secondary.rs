@@ -217,7 +217,8 @@ impl Secondary {
         };
         objects.write_pending_mtimes(0);
         if let Err(err) = objects.table.commit(objects.table.floor()) {
-            tracing::warn!(%err, "failed to write the object table: objects created since the last checkpoint will get new inode numbers");
+            tracing::warn!(%err, "failed to write the object table: objects created since the \
+                 last checkpoint will get new inode numbers");
         }
     }
 
@@ -525,8 +526,8 @@ impl Secondary {
         if preserve && let Err(err) = self.preserve_out_of_band_changes(&keys) {
             return tracing::error!(
                 %err,
-                "files modified out of band cannot be preserved and are not reverted; \
-                 repair the file system, then run `understudy verify`"
+                "files modified out of band cannot be preserved and are not reverted; repair the \
+                 file system, then run `understudy verify`"
             );
         }
         // Hold the lock, because a session that reaches sync in the meantime would clear the
@@ -829,7 +830,12 @@ impl SessionObserver for Secondary {
         self.activity_log
             .raise_high_water(id_high_water)
             .map_err(|err| err.to_string())?;
-        self.update_identity(|identity| identity.checkpoint = u64::from(number))
+        self.update_identity(|identity| {
+            identity.checkpoint = u64::from(number);
+            if identity.data() == DataState::Uptodate {
+                identity.last_sync = Some(super::handlers::rfc3339(std::time::SystemTime::now()));
+            }
+        })
     }
 
     fn record_clean_shutdown(&self, id_high_water: ObjectId) -> Result<(), String> {

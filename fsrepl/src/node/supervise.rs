@@ -764,7 +764,8 @@ impl Supervisor {
                 // The secondary flushes its whole file system, including the data of other writers,
                 // which can take long.
                 reported = true;
-                let reason = "resync of the secondary: all data has been sent, waiting for its disk to flush";
+                let reason = "resync of the secondary: all data has been sent, waiting for its \
+                     disk to flush";
                 shared
                     .status
                     .set(State::Alone, DataState::Uptodate, reason, "resync");

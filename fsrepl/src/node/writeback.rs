@@ -158,8 +158,8 @@ impl Writeback {
             }
             let cause = result.map_or_else(|err| err.to_string(), |()| "it exited".into());
             on_exit(format!(
-                "periodic writeback of memory-mapped files was interrupted ({cause}); \
-                 restarting its helper process in {backoff:?}"
+                "periodic writeback of memory-mapped files was interrupted ({cause}); restarting \
+                 its helper process in {backoff:?}"
             ));
             std::thread::sleep(backoff);
             backoff = (backoff * 2).min(longest);

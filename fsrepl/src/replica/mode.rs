@@ -138,7 +138,9 @@ pub fn is_locally_detected(code: &str) -> bool {
 /// because it is reported again on every attempt.
 pub fn mtu_black_hole(peer: &str) -> Reason {
     let reason = format!(
-        "large packets to {peer} are dropped while small ones arrive: a device on the path has a smaller MTU than this node; compare the MTU of interfaces, switches and tunnels between the nodes"
+        "large packets to {peer} are dropped while small ones arrive: a device on the path has a \
+         smaller MTU than this node; compare the MTU of interfaces, switches and tunnels between \
+         the nodes"
     );
     (reason, PATH_MTU)
 }

@@ -85,10 +85,13 @@ impl Progress {
         if acknowledged < last_seq {
             let next = acknowledged + 1;
             return format!(
-                "the secondary has not applied operation {next} of {last_seq}; check its disk and its log"
+                "the secondary has not applied operation {next} of {last_seq}; check its disk \
+                 and its log"
             );
         }
-        "the secondary has applied all operations but does not respond to a query; check its disk and its log".into()
+        "the secondary has applied all operations but does not respond to a query; check its \
+         disk and its log"
+            .into()
     }
 
     /// Returns a value that changes whenever the resync makes any progress.

@@ -84,20 +84,24 @@ pub enum HandshakeError {
     #[error("the remote side does not use the understudy protocol; check the address")]
     UnknownProtocol,
     #[error(
-        "incompatible protocol versions: this node supports {ours}, the peer {theirs}; upgrade the older node"
+        "incompatible protocol versions: this node supports {ours}, the peer {theirs}; upgrade \
+         the older node"
     )]
     Version { ours: String, theirs: String },
     #[error(
-        "the peer runs with --insecure, but this node uses a key; use the same key file on both nodes, or --insecure on both"
+        "the peer runs with --insecure, but this node uses a key; use the same key file on both \
+         nodes, or --insecure on both"
     )]
     PeerInsecure,
     #[error(
-        "the peer requires a key, but this node runs with --insecure; use the same key file on both nodes, or --insecure on both"
+        "the peer requires a key, but this node runs with --insecure; use the same key file on \
+         both nodes, or --insecure on both"
     )]
     PeerKeyed,
     /// `id` identifies the key that the connecting node chose.
     #[error(
-        "the nodes have different keys: key {id} does not match; use the same key file on both nodes"
+        "the nodes have different keys: key {id} does not match; use the same key file on both \
+         nodes"
     )]
     DifferentKeys { id: String },
     /// The acceptor refused the connection for the given reason.

@@ -146,7 +146,10 @@ impl KeyRing {
     pub fn generate_file(path: &Path) -> Result<Self, KeyError> {
         let key = Key::generate()?;
         let text = Zeroizing::new(format!(
-            "{VERSION}\n# ID SECRET: one key a line, the first is used for new connections. Keep this file private.\n{} {}\n",
+            "{VERSION}\n\
+             # ID SECRET: one key a line, the first is used for new connections. Keep this file \
+             private.\n\
+             {} {}\n",
             Hex(&key.id),
             Hex(key.secret())
         ));

@@ -27,7 +27,8 @@ use std::io;
 pub enum WireError {
     /// The length field is out of range.
     #[error(
-        "the peer announced an invalid frame length of {length} bytes: it must be between {min} and {max}"
+        "the peer announced an invalid frame length of {length} bytes: it must be between {min} \
+         and {max}"
     )]
     InvalidLength {
         length: usize,

@@ -63,7 +63,12 @@ fn cluster_seeds() -> Vec<Vec<u8>> {
         "[quorum]\nkind = \"tiebreaker\"\naddress = \"10.0.0.9\"\n",
         "[quorum]\nkind = \"etcd\"\nendpoints = [\"10.0.0.9:2379\"]\n",
         "[times]\npulse = \"100ms\"\ndegrade = \"1s\"\npromote = \"2s\"\nhold = \"60s\"\n",
-        "[ports]\nheartbeat = 7401\nconsole = 0\n[fence]\ncommand = [\"off\"]\ntimeout = \"1m30s\"\n",
+        "[ports]\n\
+         heartbeat = 7401\n\
+         console = 0\n\
+         [fence]\n\
+         command = [\"off\"]\n\
+         timeout = \"1m30s\"\n",
         "[notify]\nwebhook = \"https://example.org/a\"\nwebhook_body = '{\"text\": \"{text}\"}'\n",
         "[http]\ntls_port = 7481\ncertificate = \"a\"\nkey = \"b\"\ntoken_file = \"c\"\n",
     ]

@@ -166,7 +166,9 @@ fn write_module(setup: &Setup, layout: &Layout, number: usize) {
     write_executable(
         &module.join("move"),
         &format!(
-            "#!/bin/sh\necho \"$UNDERSTUDY_NODE $1 $2\" >> {control_dir}/moves\n[ ! -e {control_dir}/$UNDERSTUDY_NODE.stuck ]\n"
+            "#!/bin/sh\n\
+             echo \"$UNDERSTUDY_NODE $1 $2\" >> {control_dir}/moves\n\
+             [ ! -e {control_dir}/$UNDERSTUDY_NODE.stuck ]\n"
         ),
     );
 }
@@ -274,7 +276,14 @@ fn module_toml(setup: &Setup, layout: &Layout, number: usize) -> String {
     );
     if let Some(on_failure) = setup.check {
         text += &format!(
-            "\n[[check]]\nname = \"well\"\nkind = \"script\"\nscript = \"well\"\ninterval = \"2s\"\ntimeout = \"2s\"\non_failure = \"{on_failure}\"\n"
+            "\n\
+             [[check]]\n\
+             name = \"well\"\n\
+             kind = \"script\"\n\
+             script = \"well\"\n\
+             interval = \"2s\"\n\
+             timeout = \"2s\"\n\
+             on_failure = \"{on_failure}\"\n"
         );
     }
     text

@@ -121,7 +121,8 @@ impl Workload {
                     self.missing_acknowledged(&self.root),
                 );
                 panic!(
-                    "change {kind} at {path}: {on_mount:?} on the mount, {on_reference:?} on the reference directory; differences: {diffs:#?}"
+                    "change {kind} at {path}: {on_mount:?} on the mount, {on_reference:?} on the \
+                     reference directory; differences: {diffs:#?}"
                 );
             }
         }

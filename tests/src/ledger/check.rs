@@ -76,7 +76,10 @@ pub fn check_write_behind(notes: &OpHistory, seen: &[(Register, Observed)]) -> C
         if let Some((_, visible)) = visible_range(ops, observed)
             && visible < last
         {
-            result.lost.push(format!("{register:?}: version {last} was flushed or acknowledged before a flush, but found {observed:?}"));
+            result.lost.push(format!(
+                "{register:?}: version {last} was flushed or acknowledged before a flush, but \
+                 found {observed:?}"
+            ));
         }
     }
     result
@@ -182,7 +185,8 @@ fn check_order(notes: &OpHistory, seen: &[(Register, Observed)], mode: ReadMode)
             && missing.acknowledged < issued
         {
             result.violations.push(format!(
-                "{register:?} is at {observed:?}, but {later_register:?} shows version {version}, issued after version {} was acknowledged",
+                "{register:?} is at {observed:?}, but {later_register:?} shows version \
+                 {version}, issued after version {} was acknowledged",
                 highest + 1
             ));
         }

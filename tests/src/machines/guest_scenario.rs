@@ -34,10 +34,12 @@ echo b > /proc/sysrq-trigger'
 
 /// QEMU arguments. CPU features that are expensive to emulate are disabled: byte-wise string copies
 /// and five-level paging.
-const QEMU_ARGS: &str = "-M q35,hpet=off,smbus=off,sata=off,usb=off,memory-backend=memory -accel tcg -icount shift=0 \
-     -cpu max,-cx16,-erms,-fsrm,-la57,-smap -m 1536 -object memory-backend-memfd,id=memory,size=1536M,share=on \
-     -nodefaults -no-user-config -display none -no-reboot -device vhost-user-fs-pci,chardev=outside,tag=outside";
-const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 reboot=t no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0";
+const QEMU_ARGS: &str = "-M q35,hpet=off,smbus=off,sata=off,usb=off,memory-backend=memory -accel \
+     tcg -icount shift=0 -cpu max,-cx16,-erms,-fsrm,-la57,-smap -m 1536 -object \
+     memory-backend-memfd,id=memory,size=1536M,share=on -nodefaults -no-user-config -display \
+     none -no-reboot -device vhost-user-fs-pci,chardev=outside,tag=outside";
+const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 reboot=t no_timer_check \
+     mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0";
 
 /// Like [`scenario`], but runs in a guest. The calling test must do nothing else, because it is
 /// executed again there.

@@ -169,13 +169,14 @@ impl Machine {
         // frequency. Without `no_timer_check`, the guest kernel mistakes a late timer on a busy
         // host for a broken one and panics.
         let line = format!(
-            "console=ttyS0 quiet panic=-1 reboot=t tsc=unstable clocksource=acpi_pm no_timer_check mitigations=off random.trust_cpu=on \
-             cryptomgr.notests address={}/24",
+            "console=ttyS0 quiet panic=-1 reboot=t tsc=unstable clocksource=acpi_pm \
+             no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests address={}/24",
             self.address
         );
         let number = self.address.rsplit('.').next().unwrap_or_default();
-        let mut args: Vec<String> = "-M q35,hpet=off,smbus=off,sata=off,usb=off -accel tcg,thread=multi -cpu max,-cx16 -m 384 \
-             -nodefaults -no-user-config -display none -no-reboot"
+        let mut args: Vec<String> = "-M q35,hpet=off,smbus=off,sata=off,usb=off -accel \
+             tcg,thread=multi -cpu max,-cx16 -m 384 -nodefaults -no-user-config -display none \
+             -no-reboot"
             .split_whitespace()
             .map(str::to_owned)
             .collect();

@@ -181,7 +181,8 @@ impl WriteRecord {
             let observed = read_cold(root, file, n);
             if !observed.is_some_and(|version| (min_version..=block.issued).contains(&version)) {
                 missing.push(format!(
-                    "block {n} of cold file {file} is at {observed:?}, {required:?} {min_version}, written {}",
+                    "block {n} of cold file {file} is at {observed:?}, {required:?} \
+                     {min_version}, written {}",
                     block.issued
                 ));
             }

@@ -84,7 +84,12 @@ impl Transcript {
             .as_ref()
             .map_or("no guarantee violated", |failure| &failure.text);
         format!(
-            "{title}\n\n{}\n\nfinal state:\n  {}\n  {acknowledged} operations acknowledged, {missing} discarded or destroyed; {outcome}\n",
+            "{title}\n\
+             \n\
+             {}\n\
+             \n\
+             final state:\n  {}\n  {acknowledged} operations acknowledged, {missing} discarded \
+             or destroyed; {outcome}\n",
             world.log.lines.join("\n"),
             world.describe_state().replace("; node2", "\n  node2"),
         )

@@ -112,7 +112,11 @@ impl Lan {
             let host = Namespace::new()?;
             switch.add_veth(&format!("p{n}"), &host)?;
             switch.ip(&format!("link set p{n} master br0 up"))?;
-            host.ip(&format!("link set eth0 up\naddress add 10.9.0.{n}/16 dev eth0\naddress add fd09::{n}/64 dev eth0 nodad"))?;
+            host.ip(&format!(
+                "link set eth0 up\n\
+                 address add 10.9.0.{n}/16 dev eth0\n\
+                 address add fd09::{n}/64 dev eth0 nodad"
+            ))?;
             Ok(host)
         };
         Ok(Lan {

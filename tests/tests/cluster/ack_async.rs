@@ -184,7 +184,8 @@ fn slow_link_is_reported_as_congestion() {
         site.nodes.iter_mut().for_each(|node| node.start_daemon());
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
         wait_in_sync(&site, 0);
-        let slow = "table ip slow { chain in { type filter hook input priority 0; meta length > 1400 limit rate over 500 kbytes/second drop; }; }";
+        let slow = "table ip slow { chain in { type filter hook input priority 0; meta length > \
+             1400 limit rate over 500 kbytes/second drop; }; }";
         site.nodes[1].host.run(["nft", slow]);
         site.nodes[0].wait_for_status("congested", WORK_TIMEOUT, |status| {
             let congested = status["verdict"]["code"] == "congested";

@@ -537,7 +537,10 @@ impl Browser<'_> {
     /// Calls the API from the page, as the logged-in user.
     fn get(&self, path: &str) -> Value {
         let headers = "{ authorization: `Bearer ${sessionStorage.token}` }";
-        self.script(&format!("return fetch('/api/v1/{path}', {{ headers: {headers} }}).then((answer) => answer.json())"))
+        self.script(&format!(
+            "return fetch('/api/v1/{path}', {{ headers: {headers} }}).then((answer) => \
+             answer.json())"
+        ))
     }
 
     /// Opens `url` in another tab, runs `work`, and returns to the original tab.
@@ -639,7 +642,8 @@ impl Browser<'_> {
             );
             assert_eq!(
                 self.script(
-                    "const all = document.documentElement; return all.scrollWidth - all.clientWidth"
+                    "const all = document.documentElement; return all.scrollWidth - \
+                     all.clientWidth"
                 ),
                 0,
                 "{name} at {width}"
@@ -769,7 +773,8 @@ fn switchover_works_in_a_browser() {
         let changed = pulled.elapsed();
         browser.expect_text("not connected");
         eprintln!(
-            "after the link was cut: text changed after {changed:.1?}, `not connected` after {:.1?}",
+            "after the link was cut: text changed after {changed:.1?}, `not connected` after \
+             {:.1?}",
             pulled.elapsed()
         );
         site.nodes[0].power_off();

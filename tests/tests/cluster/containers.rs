@@ -107,7 +107,11 @@ fn podman_container_fails_over_with_its_volume() {
                 format!("directory={}", data.display()),
                 "container=till".to_owned(),
                 format!("image={IMAGE}"),
-                format!("options={PODMAN_LIMITS} --network=host --env UNDERSTUDY_NODE --volume {}:/data", data.display()),
+                format!(
+                    "options={PODMAN_LIMITS} --network=host --env UNDERSTUDY_NODE --volume \
+                     {}:/data",
+                    data.display()
+                ),
                 format!("command=/bin/hand till 0.0.0.0:{PORT} /data"),
                 "check_command=/bin/cat /data/open".to_owned(),
                 "stop_seconds=1".to_owned(),
@@ -255,7 +259,8 @@ fn container_engine_storage_is_replicated() {
             ("podman --root \"$1/podman\"", PODMAN_LIMITS),
         ];
         let [a, b] = [0, 1].map(|node_index| &site.nodes[node_index].host);
-        let work = "cd /etc; echo *.txt $(cat changed.txt); echo more >> changed.txt; rm -f removed.txt; : > new.txt";
+        let work = "cd /etc; echo *.txt $(cat changed.txt); echo more >> changed.txt; rm -f \
+             removed.txt; : > new.txt";
         wait_docker(a);
         for (engine, limits) in engines {
             shell(

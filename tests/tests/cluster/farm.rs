@@ -27,9 +27,15 @@ fn ports() -> std::ops::Range<u16> {
 fn configuration(lab: &Lab) -> String {
     let file = lab.dir.join("nginx.conf");
     let text = format!(
-        "pid /run/nginx.pid;\nerror_log /run/nginx-error.log;\nworker_processes 1;\nevents {{ }}\nhttp {{\n access_log off;\n\
-         client_body_temp_path /run/t1; proxy_temp_path /run/t2; fastcgi_temp_path /run/t3; uwsgi_temp_path /run/t4; scgi_temp_path /run/t5;\n\
-         server {{ listen {PORT}; location / {{ return 200 $hostname; }} }}\n}}\n"
+        "pid /run/nginx.pid;\n\
+         error_log /run/nginx-error.log;\n\
+         worker_processes 1;\n\
+         events {{ }}\n\
+         http {{\n access_log off;\n\
+         client_body_temp_path /run/t1; proxy_temp_path /run/t2; fastcgi_temp_path /run/t3; \
+         uwsgi_temp_path /run/t4; scgi_temp_path /run/t5;\n\
+         server {{ listen {PORT}; location / {{ return 200 $hostname; }} }}\n\
+         }}\n"
     );
     fs::write(&file, text).expect("write a file");
     file.display().to_string()

@@ -113,7 +113,8 @@ fn survivor_serves_with_full_state_directories() {
             site.wait_roles(survivor);
             assert!(
                 epoch(&site, lost) > before,
-                "the epoch was not stored, so the next start would look older if the clock stepped back"
+                "the epoch was not stored, so the next start would look older if the clock \
+                 stepped back"
             );
         }
         site.nodes[1].module_request("swap", json!({}));

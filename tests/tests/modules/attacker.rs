@@ -17,8 +17,9 @@ const SECRET: &str = "nobody reads this";
 /// A user that is unrelated to any application.
 const OTHER_USER: &str = "daemon";
 /// The names of the temporary and state files that the scripts use.
-const STATE_FILE_NAMES: &str = "elsewhere aliases mounts started files places disks domain.xml startup listener \
-                     application.pid server.pid web.pid sqlservr.pid k3s.pid mountd.pid nfsdcld.pid guest.pid postgresql.pid firebird.pid";
+const STATE_FILE_NAMES: &str = "elsewhere aliases mounts started files places disks domain.xml \
+     startup listener application.pid server.pid web.pid sqlservr.pid k3s.pid mountd.pid \
+     nfsdcld.pid guest.pid postgresql.pid firebird.pid";
 
 pub struct Attacker<'a> {
     host: &'a Host,
@@ -137,7 +138,8 @@ impl<'a> Attacker<'a> {
             "$(sed 's/.*) //' /proc/$V/stat | cut -d' ' -f20)",
         );
         self.plant(&format!(
-            "cd \"$RUN\" || exit; for n in {STATE_FILE_NAMES}; do ln -sfn \"$SECRET\" $n; done; V={victim}; rm -f server.pid; echo $V {start_time} > server.pid"
+            "cd \"$RUN\" || exit; for n in {STATE_FILE_NAMES}; do ln -sfn \"$SECRET\" $n; done; \
+             V={victim}; rm -f server.pid; echo $V {start_time} > server.pid"
         ));
     }
 

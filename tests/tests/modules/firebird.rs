@@ -23,10 +23,11 @@ fn with_firebird(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
         let mut rig = Rig::new(&host, "firebird");
         // Create the user and the database in embedded mode, which needs no server.
         let setup_script = format!(
-            "set -e; printf \"CREATE OR ALTER USER sysdba PASSWORD 'secret';\\n\" | \
-             isql-fb -q -user sysdba /var/lib/firebird/3.0/system/security3.fdb; \
-             printf \"CREATE DATABASE '{DATABASE}'; CREATE TABLE t (n INT); COMMIT; INSERT INTO t VALUES (7); COMMIT;\\n\" | isql-fb -q -user sysdba; \
-             printf 'ISC_USER=sysdba\\nISC_PASSWORD=secret\\n' > /etc/firebird/3.0/SYSDBA.password"
+            "set -e; printf \"CREATE OR ALTER USER sysdba PASSWORD 'secret';\\n\" | isql-fb -q \
+             -user sysdba /var/lib/firebird/3.0/system/security3.fdb; printf \"CREATE DATABASE \
+             '{DATABASE}'; CREATE TABLE t (n INT); COMMIT; INSERT INTO t VALUES (7); COMMIT;\\n\
+             \" | isql-fb -q -user sysdba; printf 'ISC_USER=sysdba\\nISC_PASSWORD=secret\\n' > \
+             /etc/firebird/3.0/SYSDBA.password"
         );
         host.run([
             "install",
@@ -58,7 +59,8 @@ fn with_firebird(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
 
 fn sql(rig: &Rig<'_>, statement: &str) -> String {
     let script = format!(
-        "printf 'SET HEADING OFF;\\n{statement};\\n' | isql-fb -q -bail -user sysdba -password secret localhost:{DATABASE}"
+        "printf 'SET HEADING OFF;\\n{statement};\\n' | isql-fb -q -bail -user sysdba -password \
+         secret localhost:{DATABASE}"
     );
     rig.host.run(["sh", "-c", &script]).trim().to_owned()
 }

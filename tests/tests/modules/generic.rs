@@ -172,7 +172,8 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
 #[test]
 fn unit_start_waits_for_port_and_manages_socket() {
     with_template("module-mirror-port", "mirror", |mut rig| {
-        let slow = "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";
+        let slow = "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = \
+             IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";
         fake_systemd(
             &rig,
             &[

@@ -200,7 +200,8 @@ impl<'a> Rig<'a> {
     /// reaped between the two reads is omitted, because its state must have been read successfully.
     pub fn processes(&self, name: &str) -> Vec<i32> {
         let script = format!(
-            "for p in /proc/[0-9]*; do read -r n < $p/comm && [ \"$n\" = {name} ] && grep -qs '^State:.[^ZX]' $p/status && echo ${{p#/proc/}}; done; true"
+            "for p in /proc/[0-9]*; do read -r n < $p/comm && [ \"$n\" = {name} ] && grep -qs \
+             '^State:.[^ZX]' $p/status && echo ${{p#/proc/}}; done; true"
         );
         let output = self.host.try_run(["sh", "-c", &script]);
         String::from_utf8_lossy(&output.stdout)
@@ -247,7 +248,8 @@ impl<'a> Rig<'a> {
             .collect::<Vec<_>>()
             .join(" ");
         let script = format!(
-            "sent=false; for p in {pids}; do kill -{signal} $p && sent=true || [ ! -e /proc/$p ] || exit 1; done; $sent"
+            "sent=false; for p in {pids}; do kill -{signal} $p && sent=true || [ ! -e /proc/$p ] \
+             || exit 1; done; $sent"
         );
         self.host.run(["sh", "-c", &script]);
     }

@@ -17,9 +17,11 @@ fn samba_start_check_and_stop() {
         host.run(["chmod", "777", path_arg(&share)]);
         let (dir, config) = (host.dir.display(), host.dir.join("smb.conf"));
         let settings = format!(
-            "[global]\n interfaces = lo\n bind interfaces only = yes\n smb ports = 445\n map to guest = Bad User\n log file = {dir}/smbd.log\n \
-             state directory = {dir}/state\n private dir = {dir}/state/private\n lock directory = {dir}/run\n pid directory = {dir}/run\n \
-             cache directory = {dir}/cache\n ncalrpc dir = {dir}/run/ncalrpc\n[share]\n path = {dir}/share\n read only = no\n guest ok = yes\n"
+            "[global]\n interfaces = lo\n bind interfaces only = yes\n smb ports = 445\n map to \
+             guest = Bad User\n log file = {dir}/smbd.log\n state directory = {dir}/state\n \
+             private dir = {dir}/state/private\n lock directory = {dir}/run\n pid directory = \
+             {dir}/run\n cache directory = {dir}/cache\n ncalrpc dir = {dir}/run/ncalrpc\n\
+             [share]\n path = {dir}/share\n read only = no\n guest ok = yes\n"
         );
         fs::write(&config, &settings).unwrap();
         let mut rig = Rig::new(&host, "samba");

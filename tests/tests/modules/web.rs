@@ -11,9 +11,16 @@ use tests::lab::scenario;
 fn nginx_config(host: &Host) -> String {
     let dir = host.dir.display();
     format!(
-        "pid {dir}/nginx.pid;\nerror_log {dir}/nginx-error.log;\nworker_processes 2;\nevents {{ }}\nhttp {{\n access_log off;\n\
-         client_body_temp_path {dir}/t1; proxy_temp_path {dir}/t2; fastcgi_temp_path {dir}/t3; uwsgi_temp_path {dir}/t4; scgi_temp_path {dir}/t5;\n\
-         server {{ listen 127.0.0.1:8080; location / {{ return 200 'hello'; }} location /broken {{ return 503; }} }}\n}}\n"
+        "pid {dir}/nginx.pid;\n\
+         error_log {dir}/nginx-error.log;\n\
+         worker_processes 2;\n\
+         events {{ }}\n\
+         http {{\n access_log off;\n\
+         client_body_temp_path {dir}/t1; proxy_temp_path {dir}/t2; fastcgi_temp_path {dir}/t3; \
+         uwsgi_temp_path {dir}/t4; scgi_temp_path {dir}/t5;\n\
+         server {{ listen 127.0.0.1:8080; location / {{ return 200 'hello'; }} location /broken \
+         {{ return 503; }} }}\n\
+         }}\n"
     )
 }
 
@@ -26,9 +33,19 @@ fn apache_config(host: &Host) -> String {
         .collect();
     fs::write(host.dir.join("index.html"), "hello").unwrap();
     format!(
-        "{modules}ServerRoot {dir}\nServerName test\nPidFile {dir}/apache.pid\nMutex file:{dir} default\nErrorLog {dir}/apache-error.log\n\
-         User www-data\nGroup www-data\nListen 127.0.0.1:8080\nDocumentRoot {dir}\nRedirect 503 /broken\n\
-         <Directory {dir}>\nRequire all granted\n</Directory>\n"
+        "{modules}ServerRoot {dir}\n\
+         ServerName test\n\
+         PidFile {dir}/apache.pid\n\
+         Mutex file:{dir} default\n\
+         ErrorLog {dir}/apache-error.log\n\
+         User www-data\n\
+         Group www-data\n\
+         Listen 127.0.0.1:8080\n\
+         DocumentRoot {dir}\n\
+         Redirect 503 /broken\n\
+         <Directory {dir}>\n\
+         Require all granted\n\
+         </Directory>\n"
     )
 }
 

@@ -109,7 +109,8 @@ fn a_cache_loss_on_both_nodes_causes_a_conflict_copy() {
     });
 }
 
-/// Mounts an ext4 file system on `disk` whose image is on a tmpfs, `pool`, that [`FILL_POOL`] fills.
+/// Mounts an ext4 file system on `disk` whose image is on a tmpfs, `pool`, that [`FILL_POOL`]
+/// fills.
 const CREATE_THIN_DISK: &str = "
     mkdir pool disk; mount -t tmpfs -o size=66m pool pool; truncate -s 64M pool/image
     mkfs.ext4 -q -b 4096 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 pool/image

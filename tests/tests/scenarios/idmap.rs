@@ -28,7 +28,12 @@ setfattr -x trusted.mark cut"#;
 
 const STAT_SCRIPT: &str =
     r#"cd "$0"; stat -c '%n %u:%g %a' open open/own written cut grown by-root"#;
-const ON_DISK: &str = "open 33:0 777\nopen/own 1000:1000 644\nwritten 0:0 777\ncut 0:0 777\ngrown 0:0 777\nby-root 0:0 6777";
+const ON_DISK: &str = "open 33:0 777\n\
+     open/own 1000:1000 644\n\
+     written 0:0 777\n\
+     cut 0:0 777\n\
+     grown 0:0 777\n\
+     by-root 0:0 6777";
 
 /// With idmapped mounts, the kernel sends no caller IDs. If the caller were assumed to be root, any
 /// user could write to a set-UID program and keep the bit.

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 use tests::disk::{Disk, configured_fs_type};
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, command, wait_for};
-use tests::hosts::Link;
 use tests::lab::{Lab, scenario};
 use tests::pair::Pair;
 use tests::survivors::{Versions, conflict_copies, write_files};
@@ -127,12 +126,7 @@ fn the_modification_is_remembered_across_a_change_of_role() {
         let mut emptied = pair.receive().spawn();
         emptied.wait_ready();
         emptied.stop();
-        std::mem::swap(&mut pair.a, &mut pair.b);
-        std::mem::swap(&mut pair.dir_a, &mut pair.dir_b);
-        pair.link = Link {
-            first: pair.link.second,
-            second: pair.link.first,
-        };
+        pair.exchange_hosts();
         converge(&mut pair);
         good.assert_preserved(&pair.replica());
         pair.finish();

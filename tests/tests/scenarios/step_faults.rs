@@ -130,6 +130,14 @@ fn prepare_replicas(pair: &mut Pair) {
 
 /// Checks that a restart without faults finds a converged pair with the primary's versions.
 fn assert_converged(pair: &mut Pair, options: &[&str], primary: &Versions) {
+    // After a failed flush, the primary is refused until its peer has resynchronised it.
+    let identity = fs::read_to_string(pair.dir_a.join(".understudy/identity"));
+    if identity.is_ok_and(|text| text.contains(r#""lost""#)) {
+        pair.exchange_hosts();
+        pair.start_with(options);
+        stop(pair);
+        pair.exchange_hosts();
+    }
     pair.start_with(options);
     stop(pair);
     primary.assert_in(&pair.dir_a);

@@ -111,7 +111,10 @@ pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
     assert_new_units_are_off();
 
     // The choice also survives the administrator's own use of apt, and a reboot.
-    machine.run("DEBIAN_FRONTEND=noninteractive apt-get install -y --reinstall nginx-common rpcbind anacron");
+    machine.run(
+        "DEBIAN_FRONTEND=noninteractive apt-get install -y --reinstall nginx-common rpcbind \
+         anacron",
+    );
     machine.reboot();
     assert_new_units_are_off();
     machine.run("systemctl is-active memcached && systemctl is-active postgresql@15-main");

@@ -162,7 +162,8 @@ fn migrate_from_keepalived(pair: &Pair) {
     run_documented(
         &[one],
         &[
-            "understudy import keepalived /etc/keepalived/keepalived.conf --directory /srv/edge --name edge",
+            "understudy import keepalived /etc/keepalived/keepalived.conf --directory /srv/edge \
+             --name edge",
         ],
     );
     run_documented(
@@ -191,7 +192,8 @@ fn migrate_from_pacemaker(pair: &Pair) {
     assert_serves(pair, VIRTUAL, "node1:", "jam");
     two.run("mkdir /srv/plain; mount --bind /srv/plain /srv/shop");
     let change = [
-        "understudy module create shop --from mirror --set directory=/srv/shop --set unit=shop.service --set address=10.0.0.100/24",
+        "understudy module create shop --from mirror --set directory=/srv/shop --set \
+         unit=shop.service --set address=10.0.0.100/24",
         "understudy config check",
         "understudy config push",
         "pcs resource disable shop-address --wait",

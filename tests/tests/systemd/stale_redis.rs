@@ -88,8 +88,8 @@ fn set_up(pair: &Pair) {
     }
     one.run("systemctl start redis-server && redis-cli SET key first && redis-cli SAVE");
     one.run(
-        "understudy module create cache --from-unit redis-server.service \
-         --set directory=/var/lib/redis --set address=10.0.0.100/24 && understudy config push",
+        "understudy module create cache --from-unit redis-server.service --set \
+         directory=/var/lib/redis --set address=10.0.0.100/24 && understudy config push",
     );
     // Until the first start, the service is not affected.
     one.run("systemctl restart redis-server && systemctl disable --now redis-server");

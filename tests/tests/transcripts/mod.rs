@@ -237,7 +237,8 @@ fn swap_is_handed_back_when_the_application_fails() {
     transcript.inject(Fault::AppFails { node: 0 }).run(2_000);
     assert_transcript(
         "swap_handed_back",
-        "After a switchover, the application fails on the new primary before the previous one is in sync.",
+        "After a switchover, the application fails on the new primary before the previous one is \
+         in sync.",
         &transcript,
     );
 }

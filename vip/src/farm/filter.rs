@@ -23,7 +23,8 @@ use std::time::{Duration, Instant};
 pub enum FilterError {
     /// The program was not found.
     #[error(
-        "the farm's packet filter requires {0}, which was not found: install nftables (apt install nftables)"
+        "the farm's packet filter requires {0}, which was not found: install nftables (apt \
+         install nftables)"
     )]
     NftNotFound(String),
     /// The program could not be run.
@@ -31,7 +32,8 @@ pub enum FilterError {
     Start { program: String, err: io::Error },
     /// This version of `nft` does not support the syntax of the rules.
     #[error(
-        "{version} does not support the farm's rules: install nftables 1.0.6 or newer. nft reported: {stderr}"
+        "{version} does not support the farm's rules: install nftables 1.0.6 or newer. nft \
+         reported: {stderr}"
     )]
     TooOld {
         /// The output of `nft --version`.
@@ -40,7 +42,9 @@ pub enum FilterError {
         stderr: String,
     },
     #[error(
-        "the kernel rejected the farm's rules: they require root privileges and nf_tables with netdev, jhash, dup and fwd (nft_hash, nft_fwd_netdev, nft_dup_netdev). nft reported: {0}"
+        "the kernel rejected the farm's rules: they require root privileges and nf_tables with \
+         netdev, jhash, dup and fwd (nft_hash, nft_fwd_netdev, nft_dup_netdev). nft reported: \
+         {0}"
     )]
     Kernel(String),
     /// The program timed out.
@@ -552,7 +556,8 @@ mod tests {
     #[test]
     fn outdated_nft_error_includes_version() {
         let (_dir, nft) = fake_nft(
-            "[ \"$1\" = --version ] && echo 'nftables v0.8.1 (Joe)' && exit 0\necho '/dev/stdin:3: Error: syntax error, unexpected jhash' >&2; exit 1",
+            "[ \"$1\" = --version ] && echo 'nftables v0.8.1 (Joe)' && exit 0\n\
+             echo '/dev/stdin:3: Error: syntax error, unexpected jhash' >&2; exit 1",
         );
         let err = Filter::new(&nft, "web").remove().unwrap_err().to_string();
         assert!(
@@ -564,7 +569,8 @@ mod tests {
     #[test]
     fn unsupported_kernel_is_reported() {
         let (_dir, nft) = fake_nft(
-            "cat >/dev/null; echo 'Error: Could not process rule: Operation not supported' >&2; exit 1",
+            "cat >/dev/null; echo 'Error: Could not process rule: Operation not supported' >&2; \
+             exit 1",
         );
         let err = Filter::new(&nft, "web").remove().unwrap_err();
         assert!(
@@ -575,7 +581,10 @@ mod tests {
 
     #[test]
     fn remove_stale_keeps_active_and_foreign_tables() {
-        let list = "table inet firewall\ntable netdev understudy_farm_old\ntable arp understudy_farm_old\ntable netdev understudy_farm_web";
+        let list = "table inet firewall\n\
+             table netdev understudy_farm_old\n\
+             table arp understudy_farm_old\n\
+             table netdev understudy_farm_web";
         let (dir, nft) = fake_nft(&format!(
             "[ \"$1\" = list ] && echo '{list}' && exit 0\ncat > $(dirname $0)/loaded"
         ));

@@ -110,7 +110,8 @@ pub enum HeartbeatError {
     Malformed(usize, String),
     /// The sender uses a different format version.
     #[error(
-        "received a heartbeat of version {0}, but this server uses version {VERSION}: run the same version on all servers"
+        "received a heartbeat of version {0}, but this server uses version {VERSION}: run the \
+         same version on all servers"
     )]
     Version(u8),
     /// The content is inconsistent, or does not match this farm.

@@ -98,7 +98,11 @@ pub fn resolve_local(
         .or(host_ip.first())
         .copied();
     let node_ip = node_ip.ok_or_else(|| {
-        no_interface(format!("{} has no non-virtual address of the same family, which the node needs to resolve the MAC addresses of clients", interface.name))
+        no_interface(format!(
+            "{} has no non-virtual address of the same family, which the node needs to resolve \
+             the MAC addresses of clients",
+            interface.name
+        ))
     })?;
     Ok(LocalAddress {
         ip: address.ip,

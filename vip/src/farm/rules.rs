@@ -93,7 +93,9 @@ pub fn arp_lease_script(settings: &Settings) -> String {
         (settings.lost_after * 2 / 3).as_millis(),
     );
     format!(
-        "flush set netdev {table} {ARP_LEASE_SET}\nadd element netdev {table} {ARP_LEASE_SET} {{ arp timeout {timeout_ms}ms, ip6 timeout {timeout_ms}ms }}\n"
+        "flush set netdev {table} {ARP_LEASE_SET}\n\
+         add element netdev {table} {ARP_LEASE_SET} {{ arp timeout {timeout_ms}ms, ip6 timeout \
+         {timeout_ms}ms }}\n"
     )
 }
 
@@ -236,13 +238,15 @@ impl<'a> RulesetBuilder<'a> {
                     Family::V4 => {
                         writeln!(
                             lines,
-                            "    oifname \"{interface}\" arp operation request arp saddr ip {ip} arp saddr ip set {node_ip}"
+                            "    oifname \"{interface}\" arp operation request arp saddr ip {ip} \
+                             arp saddr ip set {node_ip}"
                         )
                     }
                     Family::V6 => {
                         writeln!(
                             lines,
-                            "    oifname \"{interface}\" icmpv6 type nd-neighbor-solicit ip6 saddr {ip} ip6 saddr set {node_ip}"
+                            "    oifname \"{interface}\" icmpv6 type nd-neighbor-solicit ip6 \
+                             saddr {ip} ip6 saddr set {node_ip}"
                         )
                     }
                 };
@@ -251,7 +255,10 @@ impl<'a> RulesetBuilder<'a> {
                 let kind = if family == Family::V4 { "arp" } else { "ip6" };
                 let _ = writeln!(
                     text,
-                    "table {kind} {table} {{\n  chain out {{\n    type filter hook output priority 0; policy accept;\n{lines}  }}\n}}"
+                    "table {kind} {table} {{\n  chain out {{\n    type filter hook output \
+                     priority 0; policy accept;\n\
+                     {lines}  }}\n\
+                     }}"
                 );
             }
         }

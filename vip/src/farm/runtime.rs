@@ -258,7 +258,8 @@ impl Farm {
                 }
                 JobResult::Repaired(Err(err)) => {
                     let message = format!(
-                        "the farm's rules or addresses were removed from this server and cannot be restored yet: {err}"
+                        "the farm's rules or addresses were removed from this server and cannot \
+                         be restored yet: {err}"
                     );
                     self.notices.push(message.clone());
                     self.last_error = Some(message);
@@ -473,7 +474,9 @@ impl Drop for Farm {
 
 /// The notice after a repair. A typical cause is a restart of the firewall service, which flushes
 /// all rules.
-const REPAIRED_NOTICE: &str = "another program removed or changed the farm's rules or addresses on this server (`nft flush ruleset`, a firewall restart, `ip addr flush`); they were restored, but active connections may have been reset";
+const REPAIRED_NOTICE: &str = "another program removed or changed the farm's rules or addresses \
+     on this server (`nft flush ruleset`, a firewall restart, `ip addr flush`); they were \
+     restored, but active connections may have been reset";
 
 fn member_by_name(settings: &Settings, name: &str) -> Result<Member, FarmError> {
     settings

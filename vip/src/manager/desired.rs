@@ -149,7 +149,11 @@ impl DesiredAddress {
             return Some(format!("the prefix length must be 1 to {bits}"));
         }
         if self.ip.is_unspecified() || self.ip.is_multicast() || self.ip.is_loopback() {
-            return Some("it is unspecified, multicast or loopback: choose an address in the network that clients use".into());
+            return Some(
+                "it is unspecified, multicast or loopback: choose an address in the network that \
+                 clients use"
+                    .into(),
+            );
         }
         let reason = match self.ip {
             IpAddr::V4(ip) if ip.is_broadcast() => "it is the broadcast address",

@@ -124,7 +124,8 @@ pub enum VipError {
     ListInterfaces(#[source] AddressError),
     /// The file that records the held addresses could not be read or written.
     #[error(
-        "failed to access the record of virtual addresses {path}: {reason}; manually remove any addresses left by a dead daemon (ip address del), then delete this file"
+        "failed to access the record of virtual addresses {path}: {reason}; manually remove any \
+         addresses left by a dead daemon (ip address del), then delete this file"
     )]
     Record {
         /// The path of the file.

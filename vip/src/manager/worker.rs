@@ -608,7 +608,8 @@ impl Notifications {
             }),
             Err(err) => {
                 tracing::warn!(
-                    "failed to subscribe to address notifications, polling every {CHECK_INTERVAL:?} instead: {err}"
+                    "failed to subscribe to address notifications, polling every \
+                     {CHECK_INTERVAL:?} instead: {err}"
                 );
                 None
             }

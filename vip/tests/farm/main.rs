@@ -265,7 +265,9 @@ fn stopped_or_killed_daemon_leaves_no_rules() {
     let host = servers.lan.hosts[0].clone();
     host.run(
         "nft -f -",
-        "table inet firewall {\n  chain in {\n    type filter hook input priority 0; policy accept;\n    tcp dport 9 drop\n  }\n}\n",
+        "table inet firewall {\n  chain in {\n    type filter hook input priority 0; policy \
+         accept;\n    tcp dport 9 drop\n  }\n\
+         }\n",
     )
     .unwrap();
     let foreign = host.run("nft list table inet firewall", "").unwrap();

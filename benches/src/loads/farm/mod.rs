@@ -43,7 +43,8 @@ pub struct FarmLoad {
 
 impl Load for FarmLoad {
     fn description(&self) -> &'static str {
-        "three servers behind one address: distribution, connection rate through the filter, and server failures under long-lived connections"
+        "three servers behind one address: distribution, connection rate through the filter, and \
+         server failures under long-lived connections"
     }
 
     fn metrics(&self) -> &'static [Metric] {

@@ -344,7 +344,8 @@ impl<'a> Invocation<'a> {
             summary,
             reason,
             format!(
-                "the command continues in the background; see `understudy status {0}` and `understudy log {0}`",
+                "the command continues in the background; see `understudy status {0}` and \
+                 `understudy log {0}`",
                 self.module
             ),
         )
@@ -391,7 +392,8 @@ pub fn check_all_accepted(module: &str, response: &CommandResponse) -> EngineRes
         return Ok(());
     };
     let hint = format!(
-        "the command was applied on {}; when {node} is back, run `understudy {verb} {module} --node {node}`",
+        "the command was applied on {}; when {node} is back, run `understudy {verb} {module} \
+         --node {node}`",
         accepting_nodes(response).join(", ")
     );
     Err(Failure::new(
@@ -480,7 +482,8 @@ fn format_node_data(node_data: &NodeDataSummary) -> String {
     let Some(data) = &node_data.has else {
         let reason = node_data.error.as_deref().unwrap_or("no reason given");
         return format!(
-            "{name}: content unknown ({reason}); any data on it is saved as a conflict copy when {name} becomes secondary"
+            "{name}: content unknown ({reason}); any data on it is saved as a conflict copy when \
+             {name} becomes secondary"
         );
     };
     let missing: Vec<String> = data
@@ -534,29 +537,34 @@ fn describe_data_loss(
         .unwrap_or_default();
     match accept {
         Accept::First => format!(
-            "{target} is the sync source: {directories} on {other} becomes a copy of it, and the current content on {other} is replaced"
+            "{target} is the sync source: {directories} on {other} becomes a copy of it, and the \
+             current content on {other} is replaced"
         ),
         Accept::Outdated
             if target_status.is_some_and(|node_status| node_status.reason_code == "may_lag") =>
         {
             format!(
-                "the last changes of {other}, flushed ones too: up to {} s and {} a directory if it has died, and all that it wrote \
-             since if it is only cut off; when {other} returns, they are kept aside there (`understudy kept`)",
+                "the last changes of {other}, flushed ones too: up to {} s and {} a directory if \
+                 it has died, and all that it wrote since if it is only cut off; when {other} \
+                 returns, they are kept aside there (`understudy kept`)",
                 fsrepl::limits::WRITE_BEHIND_AGE.as_secs(),
                 crate::render::format_bytes(fsrepl::limits::WRITE_BEHIND_BYTES)
             )
         }
         Accept::Outdated => format!(
-            "everything that {other} wrote after {target} was last up to date{since}; \
-             when {other} returns, its own changes are kept aside there (`understudy kept`) and its directories become a copy of {target}'s"
+            "everything that {other} wrote after {target} was last up to date{since}; when \
+             {other} returns, its own changes are kept aside there (`understudy kept`) and its \
+             directories become a copy of {target}'s"
         ),
         Accept::Inconsistent => format!(
-            "the copy on {target} was never finished, so files are of different moments or missing, and the application \
-             may not start or may find damage; when {other} returns, its own data is kept aside there and its directories become a copy of {target}'s"
+            "the copy on {target} was never finished, so files are of different moments or \
+             missing, and the application may not start or may find damage; when {other} \
+             returns, its own data is kept aside there and its directories become a copy of \
+             {target}'s"
         ),
         Accept::Split => format!(
-            "what {other} wrote while both nodes went on alone; it is kept aside on {other} (`understudy kept`), \
-             and its directories become a copy of {target}'s"
+            "what {other} wrote while both nodes went on alone; it is kept aside on {other} \
+             (`understudy kept`), and its directories become a copy of {target}'s"
         ),
     }
 }
@@ -610,11 +618,13 @@ mod tests {
         let first = describe_data_loss(Accept::First, &module, "a", None);
         assert_eq!(
             first,
-            "a is the sync source: /srv/db on b becomes a copy of it, and the current content on b is replaced"
+            "a is the sync source: /srv/db on b becomes a copy of it, and the current content on \
+             b is replaced"
         );
         assert!(
             describe_data_loss(Accept::Outdated, &module, "a", Some("2026-01-02T03:04:05Z")).contains(
-                "everything that b wrote after a was last up to date (at 2026-01-02T03:04:05Z or later)"
+                "everything that b wrote after a was last up to date (at 2026-01-02T03:04:05Z or \
+                 later)"
             )
         );
         for accept in [Accept::Outdated, Accept::Inconsistent, Accept::Split] {

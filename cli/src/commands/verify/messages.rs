@@ -73,7 +73,10 @@ pub fn plan(subject: &Subject, source: Side, args: &VerifyArgs) -> String {
         ""
     };
     format!(
-        "{dry_run}The source of the repair is {source}. verify cannot determine whether its data is correct.\nAny data that differs on {target} is {fate}.\n{swap}"
+        "{dry_run}The source of the repair is {source}. verify cannot determine whether its data \
+         is correct.\n\
+         Any data that differs on {target} is {fate}.\n\
+         {swap}"
     )
 }
 
@@ -88,7 +91,8 @@ pub fn guidance(subject: &Subject, status: &VerifyStatus) -> String {
     let inspect = if status.conflict_copies.is_empty() {
         let command = subject.command("--preserve");
         format!(
-            "read the listed files in the replicated directory on each node,\nor save them as conflict copies:\n    {command}"
+            "read the listed files in the replicated directory on each node,\n\
+             or save them as conflict copies:\n    {command}"
         )
     } else {
         format!(
@@ -97,9 +101,11 @@ pub fn guidance(subject: &Subject, status: &VerifyStatus) -> String {
         )
     };
     format!(
-        "\nverify cannot determine which copy is correct: either node may hold the damaged one.\n\
+        "\n\
+         verify cannot determine which copy is correct: either node may hold the damaged one.\n\
          To inspect both versions, {inspect}\n\
-         Then name the node that has the correct data. The overwritten version is kept.\n    {}\n    {}    # {effect}\n",
+         Then name the node that has the correct data. The overwritten version is kept.\n    \
+         {}\n    {}    # {effect}\n",
         repair(Side::Primary),
         repair(Side::Secondary),
     )
@@ -110,7 +116,8 @@ pub fn manual_swap(subject: &Subject) -> String {
     format!(
         "(1) on the primary, run `{}`; (2) stop the application, then `understudy mount`, then \
          `understudy receive`; (3) start `understudy receive` on the former primary and \
-         `understudy mount` on the other node; (4) when `status` shows PRIM there, run `{}` there",
+         `understudy mount` on the other node; (4) when `status` shows PRIM there, run `{}` \
+         there",
         subject.command("--preserve"),
         subject.command("--repair"),
     )
@@ -122,7 +129,8 @@ pub fn conflict_copies(subject: &Subject, status: &VerifyStatus) -> String {
     for saved in &status.conflict_copies {
         let node = saved.node.clone();
         text += &format!(
-            "the version on {} was saved as conflict copy {} ({} files, {}); see `understudy kept {}`\n",
+            "the version on {} was saved as conflict copy {} ({} files, {}); see `understudy \
+             kept {}`\n",
             node.unwrap_or_else(|| format!("the {}", saved.side)),
             saved.copy.id,
             saved.copy.files,
@@ -138,10 +146,12 @@ pub fn incomplete(operation: String, status: &VerifyStatus) -> Failure {
     let waiver = "to overwrite without a conflict copy, use --no-preserve";
     let hint = match status.reason_code {
         Some(PreserveFailure::NoSpace) => format!(
-            "free space on that node (a conflict copy may use half of it) and run the command again; {waiver}"
+            "free space on that node (a conflict copy may use half of it) and run the command \
+             again; {waiver}"
         ),
         Some(PreserveFailure::Other) => format!(
-            "check that node's disk, copy the readable files elsewhere, and run the command again; {waiver}"
+            "check that node's disk, copy the readable files elsewhere, and run the command \
+             again; {waiver}"
         ),
         Some(PreserveFailure::Changed) => "run the command again".to_owned(),
         Some(PreserveFailure::Interrupted) => "check the secondary's log, wait until both nodes \
@@ -195,7 +205,8 @@ pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> Engine
         Some(0) => (
             format!("{count} differences were repaired from {source}"),
             format!(
-                "check the data and the disks before you remove the overwritten version, which `understudy kept {name}` lists"
+                "check the data and the disks before you remove the overwritten version, which \
+                 `understudy kept {name}` lists"
             ),
         ),
         Some(remaining) => (

@@ -27,7 +27,8 @@ fn read_failure_policy(
         "noaction" => "log",
         other => {
             let text = format!(
-                "action=\"{other}\" calls a custom script, which is not supported, so a failure is only logged. Set `on_failure`"
+                "action=\"{other}\" calls a custom script, which is not supported, so a failure \
+                 is only logged. Set `on_failure`"
             );
             reader.notes.todo(attrs.line, element, text);
             "log"
@@ -47,7 +48,8 @@ fn applies_to_serving_node(
         None | Some("prim" | "both" | "pre") => true,
         Some(other) => {
             let text = format!(
-                "it belonged to `{other}` and was not imported, because checks run only on the serving node"
+                "it belonged to `{other}` and was not imported, because checks run only on the \
+                 serving node"
             );
             reader.notes.todo(line, element, text);
             false
@@ -111,7 +113,8 @@ fn read_process<'a>(
     }
     if !selectors.is_empty() {
         let text = format!(
-            "{name}: processes cannot be selected by `{}`: add a check of kind `script` that does this",
+            "{name}: processes cannot be selected by `{}`: add a check of kind `script` that \
+             does this",
             selectors.join("` and `")
         );
         return reader.notes.todo(line, element, text);
@@ -153,7 +156,9 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut 
             "intf" | "ip" => note_local_check(reader, child, draft),
             "module" => note_module_check(reader, child),
             "splitbrain" => {
-                let text = "the quorum is configured for the whole cluster: `understudy invite --witness` adds a witness, which records which node it allowed to continue. To only ping a router, set [quorum] kind = \"tiebreaker\" in cluster.toml";
+                let text = "the quorum is configured for the whole cluster: `understudy invite \
+                     --witness` adds a witness, which records which node it allowed to continue. \
+                     To only ping a router, set [quorum] kind = \"tiebreaker\" in cluster.toml";
                 reader.notes.todo(line, element, text);
             }
             _ => reader.note_unknown(child),
@@ -212,7 +217,8 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
             (Some(host), Some(port)) if port > 0 => SocketAddr::new(host, port).to_string(),
             _ => {
                 let text = format!(
-                    "{name}: `{given}` is not an IP address with a port, and host names are not resolved: add [[check]] kind = \"{kind}\" with `address`"
+                    "{name}: `{given}` is not an IP address with a port, and host names are not \
+                     resolved: add [[check]] kind = \"{kind}\" with `address`"
                 );
                 reader.notes.todo(line, element.as_str(), text);
                 continue;
@@ -250,7 +256,9 @@ fn note_custom<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
     let on_failure = read_failure_policy(reader, &mut attrs, "noaction", "<custom>");
     reader.close(attrs);
     let text = format!(
-        "bin/{program} runs continuously and reports to SafeKit. A check script instead runs once and exits with 0 on success: write one{arguments}, then add [[check]] with kind = \"script\", script = \"…\", on_failure = \"{on_failure}\""
+        "bin/{program} runs continuously and reports to SafeKit. A check script instead runs \
+         once and exits with 0 on success: write one{arguments}, then add [[check]] with kind = \
+         \"script\", script = \"…\", on_failure = \"{on_failure}\""
     );
     reader.notes.todo(line, "<custom>", text);
 }
@@ -279,7 +287,8 @@ fn note_local_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Dra
             continue;
         }
         let text = format!(
-            "add [[check]] with kind = \"interface\", interface set to the one that has {address}, and on_failure = \"wait\""
+            "add [[check]] with kind = \"interface\", interface set to the one that has \
+             {address}, and on_failure = \"wait\""
         );
         reader.notes.todo(line, format!("<{name}>"), text);
     }
@@ -297,10 +306,13 @@ fn note_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
         .collect();
     let text = match remote_addresses.first() {
         None => format!(
-            "after importing {name} too, add depends_on = [\"{name}\"], and [[check]] with kind = \"module\", module = \"{name}\", on_failure = \"wait\""
+            "after importing {name} too, add depends_on = [\"{name}\"], and [[check]] with kind \
+             = \"module\", module = \"{name}\", on_failure = \"wait\""
         ),
         Some(address) => format!(
-            "it waits for {name} at {address}: once that module runs under understudy, add [[check]] with kind = \"http\", url = \"http://{address}:7480/health/{name}\", on_failure = \"wait\""
+            "it waits for {name} at {address}: once that module runs under understudy, add \
+             [[check]] with kind = \"http\", url = \"http://{address}:7480/health/{name}\", \
+             on_failure = \"wait\""
         ),
     };
     reader.notes.todo(line, "<module>", text);

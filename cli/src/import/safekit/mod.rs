@@ -61,7 +61,8 @@ pub fn import_module(
     }
     let line = reader.line(service);
     if draft.kind == ModuleKind::Mirror && draft.replicate.is_empty() {
-        let note = "it replicates nothing, but a mirror needs at least one directory: import it again with `--directory DIR`. An empty directory is enough";
+        let note = "it replicates nothing, but a mirror needs at least one directory: import it \
+             again with `--directory DIR`. An empty directory is enough";
         reader.notes.todo(line, "<service>", note);
     }
     draft.adapt_failure_actions();
@@ -94,7 +95,8 @@ fn read_service<'a>(
     let mut draft = Draft::new(kind, site.select_nodes(kind)?);
     if site.nodes.is_empty() {
         let names = draft.nodes.join(", ");
-        reader.notes.todo(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it with `understudy init`"));
+        reader.notes.todo(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it \
+             with `understudy init`"));
     }
     if attrs.take_equals("boot", "off") {
         draft.boot = "off";
@@ -127,11 +129,13 @@ fn read_service<'a>(
             "errd" => checks::read_errd(reader, child, &mut draft),
             "check" => checks::read(reader, child, &mut draft),
             "failover" => {
-                let text = "its rules were not imported: express them with the `on_failure` setting of each check";
+                let text = "its rules were not imported: express them with the `on_failure` \
+                     setting of each check";
                 reader.notes.todo(reader.line(child), "<failover>", text);
             }
             "vhost" => {
-                let text = "virtual host names are not supported: if the application writes the host name into its files, set it in `start`";
+                let text = "virtual host names are not supported: if the application writes the \
+                     host name into its files, set it in `start`";
                 reader.notes.todo(reader.line(child), "<vhost>", text);
             }
             _ => reader.note_unknown(child),
@@ -150,7 +154,8 @@ fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft:
         reader.notes.todo(
             line,
             element,
-            "failover=\"off\" corresponds to a command: run `understudy failover off MODULE` once the module is running",
+            "failover=\"off\" corresponds to a command: run `understudy failover off MODULE` \
+             once the module is running",
         );
     }
     match attrs.take("defaultprim").as_deref() {
@@ -158,14 +163,16 @@ fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft:
         Some("lastprim") => reader.notes.info(
             line,
             element,
-            "defaultprim=\"lastprim\": the last primary stays primary; use `understudy swap` to change it",
+            "defaultprim=\"lastprim\": the last primary stays primary; use `understudy swap` to \
+             change it",
         ),
         Some(node) if draft.nodes.iter().any(|name| name == node) => {
             (draft.preferred_node, draft.failback) = (Some(node.to_owned()), Some(true));
         }
         Some(node) => {
             let text = format!(
-                "defaultprim=\"{node}\" is not a node of this module: set preferred_node, and failback = true"
+                "defaultprim=\"{node}\" is not a node of this module: set preferred_node, and \
+                 failback = true"
             );
             reader.notes.todo(line, element, text);
         }
@@ -199,7 +206,8 @@ fn read_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str)
         let name = attrs.take("name").unwrap_or_default();
         if attrs.take_equals("ident", "flow") {
             let text = format!(
-                "replication used only the network {name}: set `roles = [\"heartbeat\"]` on the addresses of the other networks in cluster.toml"
+                "replication used only the network {name}: set `roles = [\"heartbeat\"]` on the \
+                 addresses of the other networks in cluster.toml"
             );
             reader.notes.todo(attrs.line, format!("<{network}>"), text);
         }
@@ -275,7 +283,8 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
                 );
                 if attrs.take("laddr").is_some() {
                     let text = format!(
-                        "{name} has different local and public addresses: see `bind` and `advertise` in docs/configuration.md"
+                        "{name} has different local and public addresses: see `bind` and \
+                         `advertise` in docs/configuration.md"
                     );
                     reader.notes.todo(attrs.line, "<node>", text);
                 }
@@ -284,7 +293,8 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
                     Some(address) => address.to_string(),
                     None => {
                         let text = format!(
-                            "host names are not resolved: put the IP address of `{address}` into cluster.toml"
+                            "host names are not resolved: put the IP address of `{address}` into \
+                             cluster.toml"
                         );
                         reader.notes.todo(reader.line(node), "<node>", text);
                         continue;
@@ -302,7 +312,8 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
         .map(|(name, addresses)| format!(" --node {name}={}", addresses.join(",")))
         .collect();
     let text = format!(
-        "to create the same cluster, run `understudy init --name NAME{}` on one node, and `understudy invite` and `join` for the others",
+        "to create the same cluster, run `understudy init --name NAME{}` on one node, and \
+         `understudy invite` and `join` for the others",
         named.concat()
     );
     reader.notes.info(0, "<cluster>", text);
@@ -340,7 +351,8 @@ fn read_rfs<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) 
             "syncat: resyncs are not scheduled; they always start immediately",
         );
     }
-    let outdated = "an outdated copy never takes over automatically; use `understudy promote MODULE --accept outdated` to promote it";
+    let outdated = "an outdated copy never takes over automatically; use `understudy promote \
+         MODULE --accept outdated` to promote it";
     reader.note_replaced(&mut attrs, &["syncdelta"], outdated);
     // ACLs are always replicated. The other attributes tune SafeKit's own replication.
     attrs.ignore(&[
@@ -369,7 +381,8 @@ fn read_rfs<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) 
         match child.tag_name().name() {
             "replicated" => read_replicated(reader, child, draft),
             "flow" => {
-                let text = "select the replication networks in cluster.toml, with the `roles` of the nodes' addresses";
+                let text = "select the replication networks in cluster.toml, with the `roles` of \
+                     the nodes' addresses";
                 reader.notes.todo(reader.line(child), "<flow>", text);
             }
             _ => reader.note_unknown(child),
@@ -385,7 +398,8 @@ fn read_replicated<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut 
     reader.close(attrs);
     if !directory.starts_with('/') {
         let text = format!(
-            "`{directory}` is not a Linux directory: add [[replicate]] with the application's data directory (for Windows, see docs/windows.md)"
+            "`{directory}` is not a Linux directory: add [[replicate]] with the application's \
+             data directory (for Windows, see docs/windows.md)"
         );
         return reader.notes.todo(line, "<replicated>", text);
     }
@@ -408,7 +422,9 @@ fn read_replicated<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut 
                 Some(pattern) => replicate.exclude.push(pattern),
                 None => {
                     let text = format!(
-                        "the expression `{expression}` has no exact equivalent, so everything is replicated. Exclude node-local files with patterns in `exclude`, such as \"/cache/**\" or \"/**/*.tmp\""
+                        "the expression `{expression}` has no exact equivalent, so everything is \
+                         replicated. Exclude node-local files with patterns in `exclude`, such \
+                         as \"/cache/**\" or \"/**/*.tmp\""
                     );
                     reader.notes.todo(line, "<notreplicated>", text);
                 }
@@ -482,7 +498,8 @@ const PATH_VARIABLES: [&str; 4] = ["SAFEVAR", "SAFEUSERVAR", "SAFEUSERCONF", "SA
 const UNUSED_SCRIPTS: [(&str, &str); 13] = [
     (
         "prestart",
-        "it stopped leftover processes before the start. Move anything else that it did into `start`",
+        "it stopped leftover processes before the start. Move anything else that it did into \
+         `start`",
     ),
     ("poststop", "move its actions to the end of `stop`"),
     (
@@ -500,7 +517,8 @@ const UNUSED_SCRIPTS: [(&str, &str); 13] = [
     ("config", "run its commands once on both nodes"),
     (
         "postconfig",
-        "run its commands once on both nodes, such as `systemctl disable` for units that the module starts",
+        "run its commands once on both nodes, such as `systemctl disable` for units that the \
+         module starts",
     ),
     ("deconfig", "there is nothing to undo"),
     (
@@ -509,7 +527,8 @@ const UNUSED_SCRIPTS: [(&str, &str); 13] = [
     ),
     (
         "confcheck",
-        "`alike` in module.toml names a script that prints the state that must be identical on both nodes",
+        "`alike` in module.toml names a script that prints the state that must be identical on \
+         both nodes",
     ),
 ];
 
@@ -522,7 +541,8 @@ fn convert_scripts(
 ) -> Vec<RenderedFile> {
     let mut new_notes = Notes::new("bin");
     if scripts.is_none() {
-        let text = "SafeKit's scripts were not found with userconfig.xml: copy them from modules/NAME/bin into bin/ of this module";
+        let text = "SafeKit's scripts were not found with userconfig.xml: copy them from \
+             modules/NAME/bin into bin/ of this module";
         new_notes.todo(0, "scripts", text);
     }
     let mut scripts = scripts.unwrap_or_default();
@@ -537,7 +557,8 @@ fn convert_scripts(
             new_notes.todo(
                 0,
                 &*start,
-                "this script is missing (Windows scripts cannot run on Linux): create it, or put its actions into the script that calls it",
+                "this script is missing (Windows scripts cannot run on Linux): create it, or put \
+                 its actions into the script that calls it",
             );
         }
     }
@@ -548,7 +569,8 @@ fn convert_scripts(
         new_notes.todo(
             0,
             "start_both",
-            "it ran on both nodes: create a module of kind `farm` for anything that must keep doing so",
+            "it ran on both nodes: create a module of kind `farm` for anything that must keep \
+             doing so",
         );
     }
     notes.append(&mut new_notes.notes);
@@ -562,7 +584,10 @@ fn convert_scripts(
     }
     for word in ["start", "stop"] {
         let text = format!(
-            "#!/bin/sh\n# Runs bin/{word}_{suffix} as SafeKit did. You can also move its content here; see README.md.\nexec \"$(dirname \"$0\")/safekit\" run {word}_{suffix}\n"
+            "#!/bin/sh\n\
+             # Runs bin/{word}_{suffix} as SafeKit did. You can also move its content here; see \
+             README.md.\n\
+             exec \"$(dirname \"$0\")/safekit\" run {word}_{suffix}\n"
         );
         scripts.push(rendered_file(word, text, true));
     }
@@ -631,7 +656,8 @@ fn replacement_for(word: &str) -> (bool, &'static str) {
         ),
         "errd" => (
             false,
-            "it is not needed, because checks do not run while a module starts or stops. Elsewhere, use `understudy checks off MODULE`",
+            "it is not needed, because checks do not run while a module starts or stops. \
+             Elsewhere, use `understudy checks off MODULE`",
         ),
         "restart" | "swap" | "start" => (
             true,
@@ -643,11 +669,13 @@ fn replacement_for(word: &str) -> (bool, &'static str) {
         ),
         "state" | "level" => (
             true,
-            "use `understudy status \"$UNDERSTUDY_MODULE\" --json`; scripts also receive UNDERSTUDY_STATE",
+            "use `understudy status \"$UNDERSTUDY_MODULE\" --json`; scripts also receive \
+             UNDERSTUDY_STATE",
         ),
         "incloop" | "checkloop" | "resetloop" => (
             true,
-            "failures are counted automatically (`max_restarts`), and `understudy reset` clears the count",
+            "failures are counted automatically (`max_restarts`), and `understudy reset` clears \
+             the count",
         ),
         word if word.starts_with('$') => (
             true,

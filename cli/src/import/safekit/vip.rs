@@ -16,7 +16,8 @@ pub(super) fn read<'a>(
     let mut attrs = reader.open(node);
     let reset = attrs.take_equals("tcpreset", "off").then_some(false);
     if attrs.take_equals("scriptcontrol", "on") {
-        let text = "scripts enabled and disabled the address: use `understudy undrain` and `understudy drain` instead; see docs/farm.md";
+        let text = "scripts enabled and disabled the address: use `understudy undrain` and \
+             `understudy drain` instead; see docs/farm.md";
         reader.notes.todo(attrs.line, "<vip>", text);
     }
     reader.close(attrs);
@@ -107,7 +108,8 @@ fn read_address<'a>(
     let prefix = known.unwrap_or(if ip.is_ipv4() { 24 } else { 64 });
     if known.is_none() {
         let text = format!(
-            "this machine is not in the network of {ip}, so /{prefix} is a guess: check it in module.toml"
+            "this machine is not in the network of {ip}, so /{prefix} is a guess: check it in \
+             module.toml"
         );
         reader.notes.todo(line, element, text);
     }
@@ -176,7 +178,8 @@ fn read_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draf
     let Some(power) = power else { return };
     if !draft.nodes.contains(&name) {
         let text = format!(
-            "{name} is not a node of this module: set each node's weight in [farm], with weights = {{ NODE = {power} }}"
+            "{name} is not a node of this module: set each node's weight in [farm], with weights \
+             = {{ NODE = {power} }}"
         );
         return reader.notes.todo(line, "<host>", text);
     }
@@ -186,7 +189,8 @@ fn read_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draf
     let before = farm.weights.insert(name.clone(), power);
     if before.is_some_and(|before| before != power) {
         let text = format!(
-            "{name} had a different weight in each group, but a farm has one weight per node for all ports. It is now {power}"
+            "{name} had a different weight in each group, but a farm has one weight per node for \
+             all ports. It is now {power}"
         );
         reader.notes.todo(line, "<host>", text);
     }
@@ -246,7 +250,8 @@ fn read_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         }
         _ => {
             let text = format!(
-                "{protocol} port {port}: each port needs its own rule. Add [[load_balancing]] with protocol and port for those that clients use"
+                "{protocol} port {port}: each port needs its own rule. Add [[load_balancing]] \
+                 with protocol and port for those that clients use"
             );
             reader.notes.todo(line, element, text);
         }

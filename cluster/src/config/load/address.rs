@@ -146,7 +146,8 @@ pub(super) fn read_farm(
             let is_valid = *time >= context.cluster.profile.heartbeat_interval * 4;
             if !is_valid {
                 value.report_expected(
-                    "at least four heartbeat intervals (`pulse`) of the cluster's profile: one lost heartbeat is not a failure",
+                    "at least four heartbeat intervals (`pulse`) of the cluster's profile: one \
+                     lost heartbeat is not a failure",
                 );
             }
             is_valid

@@ -292,7 +292,8 @@ fn read_check_kind(
             if let Some(port) = section.get("port") {
                 section.reject_keys(
                     &["address"],
-                    "no such key together with `port`, which selects the module's virtual addresses",
+                    "no such key together with `port`, which selects the module's virtual \
+                     addresses",
                 );
                 if ips.is_empty() {
                     port.report_expected("an `address` instead: the module has no [[virtual_ip]]");

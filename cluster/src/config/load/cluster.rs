@@ -260,7 +260,8 @@ fn check_networks_match(
             value.report_error(
                 format!("{} at position {}", ours.advertise, index + 1),
                 format!(
-                    "an address of the same family as {} (node {}): networks must be in the same order on all nodes",
+                    "an address of the same family as {} (node {}): networks must be in the same \
+                     order on all nodes",
                     theirs.advertise, first.name
                 ),
             );
@@ -353,8 +354,11 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
 }
 
 fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
-    let endpoints =
-        section.require("endpoints", "the addresses of all members, such as [\"10.0.0.7:2379\", \"10.0.0.8:2379\", \"10.0.0.9:2379\"]");
+    let endpoints = section.require(
+        "endpoints",
+        "the addresses of all members, such as [\"10.0.0.7:2379\", \"10.0.0.8:2379\", \
+         \"10.0.0.9:2379\"]",
+    );
     let endpoints = endpoints.and_then(|value| {
         let list = value.list()?;
         if !(1..=limits::MAX_ETCD_ENDPOINTS).contains(&list.len()) {
@@ -387,7 +391,11 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
         path("password_file"),
     );
     if ca.is_none() && (matches!(identity, Some(Some(_))) || matches!(login, Some(Some(_)))) {
-        section.report_missing("ca", "the CA certificate of the members: it enables TLS, and credentials are never sent without TLS");
+        section.report_missing(
+            "ca",
+            "the CA certificate of the members: it enables TLS, and credentials are never sent \
+             without TLS",
+        );
         return None;
     }
     Some(Etcd {
@@ -470,7 +478,8 @@ fn read_ports(section: &Section<'_>) -> Option<Ports> {
 }
 
 fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http> {
-    let expected = "tls_port, certificate, key and token_file together: remote access requires TLS and a token";
+    let expected = "tls_port, certificate, key and token_file together: remote access requires \
+         TLS and a token";
     let port = section.require("tls_port", expected);
     let port = port.and_then(|value| {
         let port = value.number(1, u16::MAX)?;
@@ -549,7 +558,8 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
 
 fn read_mail(section: &Section<'_>) -> Option<Smtp> {
     let expected = "mail_server, mail_from and mail_to together";
-    let url = "smtps://HOST, or smtp://HOST for STARTTLS, with USER:PASSWORD@ before the host if the server requires a login";
+    let url = "smtps://HOST, or smtp://HOST for STARTTLS, with USER:PASSWORD@ before the host if \
+         the server requires a login";
     let server = section
         .require("mail_server", expected)
         .and_then(|value| load::read_url(&value, &["smtps://", "smtp://"], url));

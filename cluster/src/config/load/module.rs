@@ -527,7 +527,8 @@ fn check_distinct(
         section.report_error(
             format!("directory = \"{}\"", path.display()),
             format!(
-                "a directory neither above nor below {}, which is already replicated: one table for the parent directory is enough",
+                "a directory neither above nor below {}, which is already replicated: one table \
+                 for the parent directory is enough",
                 other.directory.display()
             ),
         );

@@ -347,7 +347,13 @@ fn check_keys_must_match_check_kind() {
             problems("kind = \"script\"\nscript = \"look\""),
             problems("kind = \"module\"\nmodule = \"m\""),
             problems("address = \"10.0.0.1:80\"\ncolour = 1"),
-            problems("kind = \"ping\"\naddress = \"10.0.0.9\"\n[[check]]\nkind = \"ping\"\naddress = \"10.0.0.8\""),
+            problems(
+                "kind = \"ping\"\n\
+                 address = \"10.0.0.9\"\n\
+                 [[check]]\n\
+                 kind = \"ping\"\n\
+                 address = \"10.0.0.8\""
+            ),
         ]
         .join("\n")
     );
@@ -355,8 +361,18 @@ fn check_keys_must_match_check_kind() {
 
 #[test]
 fn impossible_failure_actions_are_rejected() {
-    let without_application = "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\n[[check]]\nkind = \"ping\"\naddress = \"10.0.0.9\"\n";
-    let farm = "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n[[check]]\nkind = \"ping\"\naddress = \"10.0.0.9\"\n";
+    let without_application = "schema = 1\n\
+         kind = \"service\"\n\
+         nodes = [\"node1\"]\n\
+         [[check]]\n\
+         kind = \"ping\"\n\
+         address = \"10.0.0.9\"\n";
+    let farm = "schema = 1\n\
+         kind = \"farm\"\n\
+         nodes = [\"node1\", \"node2\"]\n\
+         [[check]]\n\
+         kind = \"ping\"\n\
+         address = \"10.0.0.9\"\n";
     insta::assert_snapshot!(
         [
             module_problems(without_application).join("\n"),
@@ -413,7 +429,15 @@ fn invalid_address_script_settings_are_rejected() {
 #[test]
 fn script_with_crlf_line_endings_is_rejected() {
     let dir = TempConfigDir::new();
-    dir.write_module("m", "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\n[application]\nstart = \"start\"\nstop = \"stop\"\n");
+    dir.write_module(
+        "m",
+        "schema = 1\n\
+         kind = \"service\"\n\
+         nodes = [\"node1\"]\n\
+         [application]\n\
+         start = \"start\"\n\
+         stop = \"stop\"\n",
+    );
     dir.write("modules/m/start", "#!/bin/sh\r\nexit 0\r\n");
     let problems = load_module(dir.path(), "m", &dir.cluster()).unwrap_err();
     assert!(
@@ -437,10 +461,19 @@ fn invalid_farm_settings_are_rejected() {
             problems(address),
             problems(rule),
             problems(&format!("{address}{rule}{rule}affinity = \"client\"\n")),
-            problems(&format!("{address}{rule}[farm]\nlost_after = \"100ms\"\nweights = {{ node1 = 0, node2 = 0, node3 = 1 }}\nx = 1\n")),
+            problems(&format!(
+                "{address}{rule}[farm]\n\
+                 lost_after = \"100ms\"\n\
+                 weights = {{ node1 = 0, node2 = 0, node3 = 1 }}\n\
+                 x = 1\n"
+            )),
             problems(&format!("{address}[farm.priorities]\nnode1 = 1\n")),
-            problems(&format!("{address}[farm.priorities]\nnode1 = 1\nnode2 = 1\n")),
-            problems(&format!("{address}[farm.priorities]\nnode1 = 1\nnode2 = 2\n")),
+            problems(&format!(
+                "{address}[farm.priorities]\nnode1 = 1\nnode2 = 1\n"
+            )),
+            problems(&format!(
+                "{address}[farm.priorities]\nnode1 = 1\nnode2 = 2\n"
+            )),
             problems(&format!("{address}{rule}[farm]\nlost_after = \"2m\"\n")),
             problems(&format!("{address}on_loss = \"failover\"\n{rule}")),
             problems(&format!("{address}script = \"start\"\n{rule}")),
@@ -475,7 +508,13 @@ fn conflicts_between_modules_are_rejected() {
                 .replace("10.0.0.100/24", "10.0.0.102/24")
         ),
     );
-    dir.write_module("s", "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\nvirtual_ip = [{ address = \"10.0.0.100/24\" }]\n");
+    dir.write_module(
+        "s",
+        "schema = 1\n\
+         kind = \"service\"\n\
+         nodes = [\"node1\"]\n\
+         virtual_ip = [{ address = \"10.0.0.100/24\" }]\n",
+    );
     let (_, modules) = load_all(dir.path()).unwrap();
     let problems: Vec<String> = modules
         .into_iter()
@@ -490,7 +529,8 @@ fn module_directory_name_must_be_valid() {
     dir.write_module("a b", MODULE);
     let cluster = dir.cluster();
     let problems = dir.problem_lines(load_module(dir.path(), "a b", &cluster));
-    assert!(problems[0].starts_with("modules/a b/module.toml: found a directory named \"a b\", expected a module's name: at most 64"), "{problems:?}");
+    assert!(problems[0].starts_with("modules/a b/module.toml: found a directory named \"a b\", expected a module's name: at \
+         most 64"), "{problems:?}");
     assert!(
         dir.problem_lines(load_module(dir.path(), "../..", &cluster))[0]
             .contains("a module's name")

@@ -12,8 +12,19 @@ use std::path::PathBuf;
 fn cluster_text(host: u8, ports: (u16, u16, u16)) -> String {
     let (heartbeat, control, http) = ports;
     format!(
-        "schema = 1\nname = \"c\"\nkey_file = \"c.key\"\n[[node]]\nname = \"node1\"\naddresses = [\"127.77.{host}.1\"]\n\
-         [[node]]\nname = \"node2\"\naddresses = [\"203.0.113.2\"]\n[ports]\nheartbeat = {heartbeat}\ncontrol = {control}\nhttp = {http}\n"
+        "schema = 1\n\
+         name = \"c\"\n\
+         key_file = \"c.key\"\n\
+         [[node]]\n\
+         name = \"node1\"\n\
+         addresses = [\"127.77.{host}.1\"]\n\
+         [[node]]\n\
+         name = \"node2\"\n\
+         addresses = [\"203.0.113.2\"]\n\
+         [ports]\n\
+         heartbeat = {heartbeat}\n\
+         control = {control}\n\
+         http = {http}\n"
     )
 }
 
@@ -186,10 +197,21 @@ fn missing_interfaces_users_programs_and_systemd_are_reported() {
     let text = std::fs::read_to_string(dir.path().join("modules/db/module.toml")).unwrap();
     let (top, rest) = text.split_once("[application]").unwrap();
     let (_, checks) = rest.split_once("[[check]]").unwrap();
-    let addresses = "[[virtual_ip]]\naddress = \"198.51.100.7/24\"\n[[virtual_ip]]\naddress = \"198.51.100.8/24\"\ninterface = \"nowhere0\"\n";
+    let addresses = "[[virtual_ip]]\n\
+         address = \"198.51.100.7/24\"\n\
+         [[virtual_ip]]\n\
+         address = \"198.51.100.8/24\"\n\
+         interface = \"nowhere0\"\n";
     dir.write(
         "modules/db/module.toml",
-        &format!("{top}{addresses}[application]\nrun = [\"/nowhere/program\"]\n[[check]]\nkind = \"unit\"\nunit = \"a.service\"\n[[check]]{checks}"),
+        &format!(
+            "{top}{addresses}[application]\n\
+             run = [\"/nowhere/program\"]\n\
+             [[check]]\n\
+             kind = \"unit\"\n\
+             unit = \"a.service\"\n\
+             [[check]]{checks}"
+        ),
     );
     let findings = local_findings(&dir).join("\n");
     for part in [

@@ -320,7 +320,14 @@ fn addressless_and_chain_farms_load() {
     assert_eq!(plain.farm.unwrap().balance, []);
     dir.write_module(
         "chain",
-        "schema = 1\nkind = \"farm\"\nnodes = [\"n3\", \"n1\"]\nvirtual_ip = [{ address = \"10.0.0.9/24\" }]\nload_balancing = [{ protocol = \"tcp\", port = 80 }]\n[farm.priorities]\nn1 = 1\nn3 = 5\n",
+        "schema = 1\n\
+         kind = \"farm\"\n\
+         nodes = [\"n3\", \"n1\"]\n\
+         virtual_ip = [{ address = \"10.0.0.9/24\" }]\n\
+         load_balancing = [{ protocol = \"tcp\", port = 80 }]\n\
+         [farm.priorities]\n\
+         n1 = 1\n\
+         n3 = 5\n",
     );
     let chain = load_module(dir.path(), "chain", &dir.cluster()).unwrap();
     assert_eq!(chain.farm.unwrap().priorities, Some(vec![5, 1]));
@@ -454,8 +461,18 @@ fn mirror_specific_keys_load() {
     let dir = TempConfigDir::new();
     dir.write_module(
         "m",
-        "schema = 1\nkind = \"mirror\"\nnodes = [\"node2\", \"node1\"]\nack = \"disk\"\nresync_max_rate = \"100MiB/s\"\nkeep_budget = \"2GiB\"\nlow_latency = true\n\
-         start_after_power_cut = true\nfailback = true\npreferred_node = \"node2\"\n[[replicate]]\ndirectory = \"/srv//a b/\"\n",
+        "schema = 1\n\
+         kind = \"mirror\"\n\
+         nodes = [\"node2\", \"node1\"]\n\
+         ack = \"disk\"\n\
+         resync_max_rate = \"100MiB/s\"\n\
+         keep_budget = \"2GiB\"\n\
+         low_latency = true\n\
+         start_after_power_cut = true\n\
+         failback = true\n\
+         preferred_node = \"node2\"\n\
+         [[replicate]]\n\
+         directory = \"/srv//a b/\"\n",
     );
     let module = load_module(dir.path(), "m", &dir.cluster()).unwrap();
     assert_eq!(

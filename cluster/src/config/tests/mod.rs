@@ -156,13 +156,36 @@ fn every_key_is_documented() {
     let dir = TempConfigDir::new();
     let nodes = "kind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n";
     // The error for an unknown key lists every valid key of its table.
-    dir.write("cluster.toml", "zzzzzzzz = 1\nnode = [{ zzzzzzzz = 1 }]\n[quorum]\nzzzzzzzz = 1\n[times]\nzzzzzzzz = 1\n[ports]\nzzzzzzzz = 1\n[http]\nzzzzzzzz = 1\n[fence]\nzzzzzzzz = 1\n[notify]\nzzzzzzzz = 1\n");
+    dir.write(
+        "cluster.toml",
+        "zzzzzzzz = 1\n\
+         node = [{ zzzzzzzz = 1 }]\n\
+         [quorum]\n\
+         zzzzzzzz = 1\n\
+         [times]\n\
+         zzzzzzzz = 1\n\
+         [ports]\n\
+         zzzzzzzz = 1\n\
+         [http]\n\
+         zzzzzzzz = 1\n\
+         [fence]\n\
+         zzzzzzzz = 1\n\
+         [notify]\n\
+         zzzzzzzz = 1\n",
+    );
     let mut problems = dir.problem_lines(load_cluster(dir.path()));
     dir.write("cluster.toml", CLUSTER);
     for (kind, tables) in [
         (
             nodes,
-            "[[virtual_ip]]\nzzzzzzzz = 1\n[[load_balancing]]\nzzzzzzzz = 1\n[farm]\nzzzzzzzz = 1\n[[check]]\nzzzzzzzz = 1\n",
+            "[[virtual_ip]]\n\
+             zzzzzzzz = 1\n\
+             [[load_balancing]]\n\
+             zzzzzzzz = 1\n\
+             [farm]\n\
+             zzzzzzzz = 1\n\
+             [[check]]\n\
+             zzzzzzzz = 1\n",
         ),
         (
             "kind = \"mirror\"\n",

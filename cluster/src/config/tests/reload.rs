@@ -88,12 +88,14 @@ fn launch_changes_require_restart() {
     let run = format!("{top}[application]\nrun = [\"/bin/x\"]\n");
     assert_eq!(
         format_changes(&changes(&module(&run), &module(top))),
-        "application: removed, takes effect when the module is stopped on all its nodes and started again\n"
+        "application: removed, takes effect when the module is stopped on all its nodes and \
+         started again\n"
     );
     let other = run.replace("/bin/x", "/bin/y");
     assert_eq!(
         format_changes(&changes(&module(&run), &module(&other))),
-        "application: changed, takes effect when the module is stopped on all its nodes and started again\n"
+        "application: changed, takes effect when the module is stopped on all its nodes and \
+         started again\n"
     );
 }
 

@@ -152,7 +152,8 @@ fn read_file(path: &Path, hint: &str) -> Result<Vec<u8>, Failure> {
 }
 
 fn load_token(path: &Path) -> Result<Token, Failure> {
-    let hint = "write a long random token to the file (`openssl rand -hex 32`) and make it readable only by root (chmod 600)";
+    let hint = "write a long random token to the file (`openssl rand -hex 32`) and make it \
+         readable only by root (chmod 600)";
     let mode = std::fs::metadata(path)
         .map_err(|err| file_error(path, err, hint))?
         .mode();

@@ -485,7 +485,8 @@ impl UnmountWorker {
                 match signalled.iter().find(|(known, _)| *known == process) {
                     None => {
                         let text = format!(
-                            "{user} is still using a replicated directory; terminating it, and killing it after {HOLDER_KILL_DELAY:?}"
+                            "{user} is still using a replicated directory; terminating it, and \
+                             killing it after {HOLDER_KILL_DELAY:?}"
                         );
                         self.status_store
                             .note(&self.module, &text, "directory_in_use");
@@ -532,7 +533,8 @@ impl UnmountWorker {
             fsrepl::node::holders::describe(users)
         };
         let text = format!(
-            "a replicated directory is still in use by {description}; forcing the unmount, so further I/O on it fails"
+            "a replicated directory is still in use by {description}; forcing the unmount, so \
+             further I/O on it fails"
         );
         self.status_store
             .note(&self.module, &text, "directory_cut_off");

@@ -127,7 +127,8 @@ impl Mirror {
                 .update_quorum(&engine, &self.node.quorum(), fence)
             {
                 Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(engine, %cause, "failed to update the engine's quorum; if it is running, it uses the previous one until the next switchover");
+                    tracing::warn!(engine, %cause, "failed to update the engine's quorum; if it is running, it uses the \
+                         previous one until the next switchover");
                 }
                 _ => {}
             }
@@ -253,7 +254,8 @@ impl Mirror {
             for engine in engines {
                 if let Err(cause) = crate::engine::call::<Confirmed>(&run, &engine, &Request::ConnectNow {})
                 {
-                    tracing::debug!(engine, %cause, "failed to request an immediate connection; the engine will retry by itself");
+                    tracing::debug!(engine, %cause, "failed to request an immediate connection; the engine will retry by \
+                         itself");
                 }
             }
         });

@@ -212,7 +212,8 @@ impl Mirror {
     }
 
     fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
-        // The file system may have been repaired, remounted or replaced while the module was stopped.
+        // The file system may have been repaired, remounted or replaced while the module was
+        // stopped.
         let is_stopped = self.controller.machine().phase() == Phase::Stopped;
         if command == Command::Start && is_stopped && self.engine.is_none() {
             self.read_disk();

@@ -519,7 +519,8 @@ fn can_fail_over(machine: &Machine, lease: &LeaseState) -> CanFailOver {
             "agreeing",
         ),
         State::Prim if lease.is_armed() == Some(false) => no(
-            "the quorum is unreachable: until it returns, the primary can continue but the secondary cannot be promoted",
+            "the quorum is unreachable: until it returns, the primary can continue but the \
+             secondary cannot be promoted",
             "quorum_away",
         ),
         State::Prim => CanFailOver::yes("the secondary is in sync", "in_sync"),

@@ -194,7 +194,8 @@ mod tests {
     fn only_the_latest_request_runs_with_full_environment() {
         let long = Duration::from_secs(60);
         let (dir, worker, messages) = worker(
-            "#!/bin/sh\necho \"$1 $2 $UNDERSTUDY_VIRTUAL_IP $UNDERSTUDY_NODE $UNDERSTUDY_ACTION\" >> said\n",
+            "#!/bin/sh\n\
+             echo \"$1 $2 $UNDERSTUDY_VIRTUAL_IP $UNDERSTUDY_NODE $UNDERSTUDY_ACTION\" >> said\n",
             long,
         );
         let scripted = ScriptedAddresses(Some(worker.shared.clone()));

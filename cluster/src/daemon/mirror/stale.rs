@@ -96,7 +96,8 @@ impl StaleGuard {
         let found = inspector.inspect().map_err(|err| err.to_string())?;
         if found.is_running() {
             return Err(format!(
-                "the directories are in use by the application ({found}); stop it first (for a service, run `systemctl disable --now` on both nodes)"
+                "the directories are in use by the application ({found}); stop it first (for a \
+                 service, run `systemctl disable --now` on both nodes)"
             ));
         }
         Ok(())

@@ -283,7 +283,8 @@ pub fn run_local(
                 if accept == Accept::Inconsistent && has_snapshot {
                     // Promoting the inconsistent copy would discard the only usable state.
                     return format!(
-                        "run `understudy kept {module} restore`, then `understudy promote {module} --accept outdated`"
+                        "run `understudy kept {module} restore`, then `understudy promote \
+                         {module} --accept outdated`"
                     );
                 }
                 format!(
@@ -334,8 +335,14 @@ pub fn restore_snapshot(
         .send(ModuleMessage::RestoreSnapshot(dry_run, sender));
     let timeout = crate::daemon::mirror::RESTORE_TIMEOUT;
     receiver.recv_timeout(timeout).unwrap_or_else(|_| {
-        let advice = "the restore continues; it is complete when `understudy status` shows the data as outdated instead of inconsistent";
-        Err(Failure::new(FailureKind::TimedOut, operation, format!("timed out after {} s", timeout.as_secs()), advice))
+        let advice = "the restore continues; it is complete when `understudy status` shows the \
+             data as outdated instead of inconsistent";
+        Err(Failure::new(
+            FailureKind::TimedOut,
+            operation,
+            format!("timed out after {} s", timeout.as_secs()),
+            advice,
+        ))
     })
 }
 

@@ -338,7 +338,8 @@ fn ensure_unreachable(node: &Node, target: NodeId, operation: &str) -> Result<()
         .get()
         .is_some_and(|heartbeats| heartbeats.presence(target) == Presence::Reachable);
     if is_reachable || responds_to_ping(node, target) {
-        let hint = "run `understudy shutdown` there and power it off first; for maintenance, `understudy stop MODULE --node NODE` is enough";
+        let hint = "run `understudy shutdown` there and power it off first; for maintenance, \
+             `understudy stop MODULE --node NODE` is enough";
         return Err(refused(operation, "its daemon is still responding", hint));
     }
     Ok(())
@@ -404,7 +405,8 @@ pub fn record_replacement(
             .map_err(|_| failed(format!("the thread of {module} is busy")))?;
         recorded.map_err(|failure| failed(format!("{module}: {failure}")))?;
         let message = format!(
-            "{name} has been replaced: its previous server and that server's data are rejected from now on, and the new server gets a full initial copy"
+            "{name} has been replaced: its previous server and that server's data are rejected \
+             from now on, and the new server gets a full initial copy"
         );
         node.status_store.note(module, &message, "peer_replaced");
         modules.push(module.clone());

@@ -103,7 +103,8 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         return Err(refused(
             FAILED_OPERATION,
             err,
-            "see `understudy config diff`, and run `understudy config push` on the node with the correct configuration",
+            "see `understudy config diff`, and run `understudy config push` on the node with the \
+             correct configuration",
         ));
     }
     if new.dry_run {
@@ -161,7 +162,9 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
                 .map(drop)
         })
     });
-    let advice = "the module was created, and the application may be down: once its original service has stopped on every node, choose the node with the correct data on the module's page, which starts it";
+    let advice = "the module was created, and the application may be down: once its original \
+         service has stopped on every node, choose the node with the correct data on the \
+         module's page, which starts it";
     stopped.map_err(|failure| Failure {
         hint: advice.into(),
         ..failure
@@ -305,7 +308,8 @@ fn validate(
         add(
             Severity::Warning,
             format!(
-                "{unit} will be disabled; other instances that it starts at boot must be enabled individually"
+                "{unit} will be disabled; other instances that it starts at boot must be enabled \
+                 individually"
             ),
         );
     }
@@ -335,7 +339,8 @@ fn validate(
             add(
                 Severity::Warning,
                 format!(
-                    "{} is in use by {holder}; stop that process and make sure that it does not start at boot",
+                    "{} is in use by {holder}; stop that process and make sure that it does not \
+                     start at boot",
                     directory.display()
                 ),
             );

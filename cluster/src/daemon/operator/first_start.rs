@@ -51,7 +51,8 @@ impl SourceProblem {
                 format!("the data on {target} is older than the data on {other}")
             }
             SourceProblem::NoSpace => format!(
-                "{other} lacks the free space for both a conflict copy of its own files and a copy of the files on {target}"
+                "{other} lacks the free space for both a conflict copy of its own files and a \
+                 copy of the files on {target}"
             ),
         }
     }
@@ -327,7 +328,9 @@ fn check_confirmation(
         }
         (Some(doubt), None) => {
             let hint = format!(
-                "if {other} has the correct files, run `understudy promote {module} --node {other} --accept first`; if {target} has them after all, run `understudy promote {module} --node {target} --accept first --replace {other}`"
+                "if {other} has the correct files, run `understudy promote {module} --node \
+                 {other} --accept first`; if {target} has them after all, run `understudy \
+                 promote {module} --node {target} --accept first --replace {other}`"
             );
             Err(refused(
                 operation,

@@ -218,7 +218,8 @@ impl Actor {
                     context,
                 ),
                 None => Err(format!(
-                    "unit {unit} needs systemd, which is not running on this machine; use `run`, or start and stop scripts"
+                    "unit {unit} needs systemd, which is not running on this machine; use `run`, \
+                     or start and stop scripts"
                 )),
             },
         };
@@ -341,7 +342,11 @@ impl Actor {
         };
         let path = self.spec.file("app.json");
         if let Err(error) = StartRecord::new(launch, self.leader, started).write(&path) {
-            self.log(format!("failed to write the start record {} ({error}); a restarted daemon will not find the application", path.display()));
+            self.log(format!(
+                "failed to write the start record {} ({error}); a restarted daemon will not find \
+                 the application",
+                path.display()
+            ));
         }
     }
 

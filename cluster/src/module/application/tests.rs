@@ -306,7 +306,8 @@ fn force_stop_kills_process_that_ignores_sigterm() {
 fn stopped_is_reported_only_after_all_processes_exit() {
     // The stop script only sends a signal. The application exits when the test allows it.
     let fixture = Fixture::scripts(
-        "sh -c 'trap \"while [ ! -e ../data/go ]; do sleep 0.05; done; exit\" TERM; echo $$ > ../data/pid; while :; do sleep 0.05; done' &",
+        "sh -c 'trap \"while [ ! -e ../data/go ]; do sleep 0.05; done; exit\" TERM; echo $$ > \
+         ../data/pid; while :; do sleep 0.05; done' &",
         "kill -TERM $(cat ../data/pid)",
     );
     let running = fixture.start();
@@ -324,7 +325,9 @@ fn stopped_is_reported_only_after_all_processes_exit() {
 fn a_stop_script_that_hangs_is_called_again_with_force() {
     let fixture = Fixture::scripts(
         "sleep 1000 & echo $! > ../data/pid",
-        "echo called with $UNDERSTUDY_FORCE\n[ $UNDERSTUDY_FORCE = 1 ] || sleep 1000\nkill $(cat ../data/pid)",
+        "echo called with $UNDERSTUDY_FORCE\n\
+         [ $UNDERSTUDY_FORCE = 1 ] || sleep 1000\n\
+         kill $(cat ../data/pid)",
     );
     let running = fixture.start();
     running.start_and_expect_started();
@@ -359,7 +362,8 @@ fn failing_stop_script_escalates_to_force_and_kill() {
 #[test]
 fn a_start_script_that_hangs_is_killed_with_its_grandchildren() {
     let fixture = Fixture::scripts(
-        "trap '' TERM; (trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > ../data/pid; while :; do sleep 1000; done' & wait) & while :; do sleep 1000; done",
+        "trap '' TERM; (trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > ../data/pid; while :; do \
+         sleep 1000; done' & wait) & while :; do sleep 1000; done",
         "echo stop $UNDERSTUDY_FORCE",
     );
     let running = fixture.start();
@@ -441,7 +445,8 @@ fn killing_works_without_an_application() {
 #[test]
 fn restarted_daemon_adopts_application_and_output() {
     let fixture = Fixture::command(
-        "echo $$ > ../data/pid; while [ ! -e ../data/go ]; do sleep 0.05; done; echo still here; exec sleep 1000",
+        "echo $$ > ../data/pid; while [ ! -e ../data/go ]; do sleep 0.05; done; echo still here; \
+         exec sleep 1000",
     );
     let first = fixture.start();
     first.start_and_expect_started();
@@ -511,8 +516,11 @@ fn fake_systemd(fixture: &Fixture) -> Systemd {
     let systemctl = fixture.script(
         "systemctl",
         &format!(
-            "state={}; [ \"$1\" = is-system-running ] && {{ cat $state.system; exit; }}; echo \"$@\" | tee -a $state.asked; [ -e $state.stuck ] && [ \"$2\" != show ] && exit 0; case \"$2\" in start) echo active > $state;; stop) echo inactive > $state;; kill) echo failed > $state;; \
-             show) echo ActiveState=$(cat $state); echo SubState=x; echo Result=exit-code;; esac",
+            "state={}; [ \"$1\" = is-system-running ] && {{ cat $state.system; exit; }}; echo \
+             \"$@\" | tee -a $state.asked; [ -e $state.stuck ] && [ \"$2\" != show ] && exit 0; \
+             case \"$2\" in start) echo active > $state;; stop) echo inactive > $state;; kill) \
+             echo failed > $state;; show) echo ActiveState=$(cat $state); echo SubState=x; echo \
+             Result=exit-code;; esac",
             state.display()
         ),
     );

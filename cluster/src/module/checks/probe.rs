@@ -154,7 +154,8 @@ fn probe_http(
 fn probe_unit(unit: &str, timeout: Duration, context: &CheckContext) -> ProbeResult {
     let Some(systemd) = &context.systemd else {
         return Err(format!(
-            "cannot check unit {unit}: systemd is not running on this machine; use another kind of check"
+            "cannot check unit {unit}: systemd is not running on this machine; use another kind \
+             of check"
         ));
     };
     let state = systemd.unit_state(unit, timeout)?;
@@ -312,7 +313,11 @@ mod tests {
 
     const PAGE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 8\r\nConnection: close\r\n\r\nall well";
     const BROKEN: &str = "HTTP/1.1 503 Away\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-    const MOVED: &str = "HTTP/1.1 302 There\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+    const MOVED: &str = "HTTP/1.1 302 There\r\n\
+         Location: http://127.0.0.1:1/\r\n\
+         Content-Length: 0\r\n\
+         Connection: close\r\n\
+         \r\n";
 
     #[test]
     fn http_probe_checks_status_and_body() {

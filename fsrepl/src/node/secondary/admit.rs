@@ -350,9 +350,14 @@ impl Secondary {
         compare: Compare,
         sender_dirty: &DirtySet,
     ) -> Result<(), String> {
-        conflict_copy::move_into_copy(session.objects().root(), &self.meta_dir, exclude).map_err(|err| {
-            format!("failed to move the directory's content into a conflict copy ({err}); no data was lost: correct the error, or empty the directory manually")
-        })?;
+        conflict_copy::move_into_copy(session.objects().root(), &self.meta_dir, exclude).map_err(
+            |err| {
+                format!(
+                    "failed to move the directory's content into a conflict copy ({err}); no \
+                     data was lost: correct the error, or empty the directory manually"
+                )
+            },
+        )?;
         self.count_moved_in_background();
         self.preserve_conflicts(session.objects(), exclude, compare, sender_dirty)
     }
@@ -369,7 +374,8 @@ impl Secondary {
             match conflict_copy::count_moved(&secondary.meta_dir) {
                 Ok(()) => {
                     tracing::warn!(
-                        "the directory's previous content was saved as a conflict copy; see `understudy kept`"
+                        "the directory's previous content was saved as a conflict copy; see \
+                         `understudy kept`"
                     )
                 }
                 Err(err) => tracing::warn!(%err, "failed to count the files in the conflict copy"),

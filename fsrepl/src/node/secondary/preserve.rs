@@ -94,8 +94,8 @@ impl Secondary {
                 }
                 _ if session.cause().is_some() => {
                     return Err(
-                        "the scan for files modified out of band has not finished; the \
-                                resync is retried automatically"
+                        "the scan for files modified out of band has not finished; the resync is \
+                         retried automatically"
                             .into(),
                     );
                 }
@@ -209,8 +209,8 @@ impl Secondary {
             _ => (err.to_string(), "repair the file system"),
         };
         format!(
-            "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only the \
-             secondary has with `understudy kept {module} waive`",
+            "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only \
+             the secondary has with `understudy kept {module} waive`",
             self.dir.display()
         )
     }

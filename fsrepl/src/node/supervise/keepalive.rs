@@ -131,7 +131,8 @@ fn monitor_session(
             acknowledged.wrapping_add(bytes_acked),
         ) {
             let reason = format!(
-                "the secondary is reachable but has applied nothing for {:.0} s: check its disk and its log",
+                "the secondary is reachable but has applied nothing for {:.0} s: check its disk \
+                 and its log",
                 stalled_for.as_secs_f32()
             );
             primary.drop_peer(reason, PEER_STALLED);

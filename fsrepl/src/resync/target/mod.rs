@@ -280,7 +280,8 @@ impl ResyncTarget {
         if self.mismatches > 0 {
             tracing::info!(
                 operations = self.mismatches,
-                "some operations did not match the local state; the affected objects were compared instead"
+                "some operations did not match the local state; the affected objects were \
+                 compared instead"
             );
         }
         objects

@@ -212,7 +212,8 @@ impl BulkChannel for TestBulkChannel<'_> {
         // The secondary only counts operations that it applied in this session.
         assert!(
             after == 0 || after > state.session_start,
-            "operation {after} does not belong to this session, so the secondary would wait forever"
+            "operation {after} does not belong to this session, so the secondary would wait \
+             forever"
         );
         self.pipe.apply_to(&mut state, after);
         if state.error.is_some() {

@@ -84,7 +84,9 @@ fn run_failback_test(name: &'static str, product: Product) {
                 "the server was restarted"
             );
             eprintln!(
-                "{name}: {} transactions while degraded; in sync {:.2} s after the other daemon started ({}), longest pause {:.3} s, longest transaction {:.3} s (while degraded: {:.3} s, {:.3} s); including verify {:.3} s",
+                "{name}: {} transactions while degraded; in sync {:.2} s after the other daemon \
+                 started ({}), longest pause {:.3} s, longest transaction {:.3} s (while \
+                 degraded: {:.3} s, {:.3} s); including verify {:.3} s",
                 degraded.total(),
                 resync_time.as_secs_f64(),
                 last_resync_summary(&cluster.site, 1),

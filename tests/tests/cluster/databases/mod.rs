@@ -43,7 +43,8 @@ const WITH_WITNESS: Setup = Setup {
 };
 /// Enables aggressive TCP keepalive. A client whose query had been delivered when the host died has
 /// nothing left to send, so it would otherwise wait two hours to notice.
-const FAST_KEEPALIVE_SCRIPT: &str = "cd /proc/sys/net/ipv4; echo 1 > tcp_keepalive_time; echo 1 > tcp_keepalive_intvl; echo 5 > tcp_keepalive_probes";
+const FAST_KEEPALIVE_SCRIPT: &str = "cd /proc/sys/net/ipv4; echo 1 > tcp_keepalive_time; echo 1 \
+     > tcp_keepalive_intvl; echo 5 > tcp_keepalive_probes";
 
 /// A database product, and the commands that use it from a client.
 struct Product {

@@ -18,7 +18,8 @@ pub fn postgresql() -> Product {
         directories: |lab| vec![lab.join("db")],
         on_boot: mount_empty_run,
         settings: |dirs| {
-            let options = "-c listen_addresses=* -c unix_socket_directories=/run -c shared_buffers=64MB -c max_wal_size=2GB";
+            let options = "-c listen_addresses=* -c unix_socket_directories=/run -c \
+                 shared_buffers=64MB -c max_wal_size=2GB";
             // Extra options for manual experiments. The last value of an option wins.
             let extra_options = std::env::var("UNDERSTUDY_OPTIONS").unwrap_or_default();
             vec![
@@ -77,7 +78,8 @@ pub fn postgresql() -> Product {
             );
         },
         bulk_write_sql: Some(
-            "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), 32) AS filler FROM generate_series(1, 1000000) n;",
+            "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), \
+             32) AS filler FROM generate_series(1, 1000000) n;",
         ),
         start_time_sql: Some("SELECT pg_postmaster_start_time();"),
         excluded: &[
@@ -107,7 +109,8 @@ pub fn mariadb() -> Product {
         recreate_prefix: "DROP TABLE IF EXISTS ledger;",
         check_integrity: |host, address| mysql_check_integrity(Flavor::Mariadb, host, address),
         bulk_write_sql: Some(
-            "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy ENGINE=InnoDB AS SELECT seq, REPEAT(MD5(seq), 32) AS filler FROM seq_1_to_1000000;",
+            "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy ENGINE=InnoDB AS SELECT seq, \
+             REPEAT(MD5(seq), 32) AS filler FROM seq_1_to_1000000;",
         ),
         start_time_sql: None,
         excluded: &["mysqld.pid", "ibtmp1", "#innodb_temp/"],
@@ -125,9 +128,9 @@ pub fn mysql() -> Product {
         shell: |host, address| mysql_shell(Flavor::Mysql, host, address),
         check_integrity: |host, address| mysql_check_integrity(Flavor::Mysql, host, address),
         bulk_write_sql: Some(
-            "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS \
-             WITH RECURSIVE seq (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM seq WHERE n < 1000) \
-             SELECT REPEAT(SHA2(a.n * 1000 + b.n, 256), 16) AS filler FROM seq a, seq b;",
+            "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS WITH RECURSIVE seq (n) AS (SELECT \
+             1 UNION ALL SELECT n + 1 FROM seq WHERE n < 1000) SELECT REPEAT(SHA2(a.n * 1000 + \
+             b.n, 256), 16) AS filler FROM seq a, seq b;",
         ),
         benchmark: Some(&SYSBENCH),
         ..mariadb()
@@ -203,8 +206,9 @@ pub fn firebird() -> Product {
             .expect("copy the security database (run tests/setup if it is missing)");
             // Create the user and the database in embedded mode, which needs no server.
             let arguments = format!(
-                "set -e; printf \"CREATE OR ALTER USER sysdba PASSWORD 'secret';\\n\" | isql-fb -q -user sysdba {}/security3.fdb; \
-                 printf \"CREATE DATABASE '{SHOP}';\\n\" | isql-fb -q -user sysdba; chown -R firebird:firebird {FIREBIRD} /tmp/firebird",
+                "set -e; printf \"CREATE OR ALTER USER sysdba PASSWORD 'secret';\\n\" | isql-fb \
+                 -q -user sysdba {}/security3.fdb; printf \"CREATE DATABASE '{SHOP}';\\n\" | \
+                 isql-fb -q -user sysdba; chown -R firebird:firebird {FIREBIRD} /tmp/firebird",
                 dirs[1].display()
             );
             host.run(["sh", "-c", &arguments]);
@@ -266,7 +270,8 @@ fn firebird_boot(host: &Host) {
             &config_dir,
         ]);
         let script = format!(
-            "sed -i 's/^RemoteBindAddress/#&/' {0}/3.0/firebird.conf; printf 'ISC_USER=sysdba\\nISC_PASSWORD=secret\\n' > {0}/3.0/SYSDBA.password",
+            "sed -i 's/^RemoteBindAddress/#&/' {0}/3.0/firebird.conf; printf 'ISC_USER=sysdba\\n\
+             ISC_PASSWORD=secret\\n' > {0}/3.0/SYSDBA.password",
             config_dir.display()
         );
         host.run(["sh", "-c", &script]);

@@ -22,7 +22,10 @@ fn lost_transactions_are_readable_from_conflict_copy() {
         let product = postgresql();
         let cluster = DatabaseCluster::start_with(lab, &product, Setup::default(), &[]);
         let site = &cluster.site;
-        cluster.sql("CREATE TABLE orders(place text, n int); INSERT INTO orders SELECT 'common', n FROM generate_series(1, 5000) n;");
+        cluster.sql(
+            "CREATE TABLE orders(place text, n int); INSERT INTO orders SELECT 'common', n FROM \
+             generate_series(1, 5000) n;",
+        );
         site.cut_between(0, true);
         site.nodes[0].wait_phase("Alone", WAIT_TIMEOUT);
         site.nodes[1].wait_phase("Alone", WAIT_TIMEOUT);
@@ -39,7 +42,8 @@ fn lost_transactions_are_readable_from_conflict_copy() {
         }
         site.cut_between(0, false);
         site.wait_roles(0);
-        let count = "SELECT string_agg(place || count, ' ' ORDER BY place) FROM (SELECT place, count(*) FROM orders GROUP BY place) c;";
+        let count = "SELECT string_agg(place || count, ' ' ORDER BY place) FROM (SELECT place, \
+             count(*) FROM orders GROUP BY place) c;";
         // Avoid the virtual address, because the hub's ARP entry may still point to the other node.
         let query = |statement: &str| {
             cluster

@@ -31,7 +31,8 @@ $b poweroff -f
 
 /// The kernel command line. It selects a fixed-frequency clock and skips the timer check, because a
 /// guest on a busy host would miscalibrate or panic.
-const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 tsc=unstable clocksource=acpi_pm no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests";
+const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 tsc=unstable clocksource=acpi_pm \
+     no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests";
 
 pub fn run<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) -> String {
     let output = Command::new(program)
@@ -82,7 +83,9 @@ pub fn arguments(guest: &Guest<'_>, cache: &str) -> String {
     let console = format!("file,id=console,append=on,path={}", guest.console.display());
     let hub = format!("socket,id=hub,host={},port={PORT},reconnect=1", guest.hub);
     let mut args =
-        "-machine q35,accel=tcg,hpet=off,smbus=off,sata=off,usb=off -cpu max,-cx16 -m 256 -display none -nodefaults".replace(' ', "\n");
+        "-machine q35,accel=tcg,hpet=off,smbus=off,sata=off,usb=off -cpu max,-cx16 -m 256 \
+         -display none -nodefaults"
+            .replace(' ', "\n");
     let more = [
         ["-kernel", &kernel],
         ["-initrd", &initrd],

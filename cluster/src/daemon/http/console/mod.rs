@@ -294,7 +294,8 @@ impl Console {
                 {
                     Ok(config) => tls.reload_from_config(Arc::new(config)),
                     Err(err) => {
-                        tracing::error!(%err, "failed to create a certificate for the console's virtual addresses: keeping the previous one")
+                        tracing::error!(%err, "failed to create a certificate for the console's virtual addresses: \
+                             keeping the previous one")
                     }
                 }
             }
@@ -636,7 +637,8 @@ async fn add_security_headers(mut response: Response) -> Response {
         (header::CACHE_CONTROL, "no-store"),
         (
             header::CONTENT_SECURITY_POLICY,
-            "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'self'",
+            "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; \
+             form-action 'self'",
         ),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
@@ -691,8 +693,14 @@ fn start_session(
 ) -> Result<LoginResponse, HttpFailure> {
     let principal = found.ok_or_else(|| {
         tracing::warn!(%from, "failed login at the console");
-        let hint = "check the name and password; a link works once and expires after ten minutes, and `understudy console` creates a new one";
-        refuse(StatusCode::UNAUTHORIZED, "cannot log in", "invalid credentials", hint)
+        let hint = "check the name and password; a link works once and expires after ten \
+             minutes, and `understudy console` creates a new one";
+        refuse(
+            StatusCode::UNAUTHORIZED,
+            "cannot log in",
+            "invalid credentials",
+            hint,
+        )
     })?;
     tracing::info!(%from, name = principal.name, "logged in at the console");
     let token = login::create_session(keys, users, &principal, SystemTime::now());

@@ -211,7 +211,8 @@ impl<S: SessionAuth> ApiRouter<S> {
         let refused = self.output_schemas.subschema_for::<ErrorResponse>();
         let mut schemas = self.input_schemas.take_definitions(true);
         schemas.extend(self.output_schemas.take_definitions(true));
-        let summary = "Every node serves the API for the whole cluster. Later versions only add fields, so ignore those that you do not know.";
+        let summary = "Every node serves the API for the whole cluster. Later versions only add \
+             fields, so ignore those that you do not know.";
         let description = json!({
             "openapi": "3.1.0",
             "info": { "title": "understudy", "version": "1", "description": summary },
@@ -220,7 +221,11 @@ impl<S: SessionAuth> ApiRouter<S> {
             "components": {
                 "schemas": schemas,
                 "responses": { "Refused": {
-                    "description": "400: invalid request or unknown object. 401: not logged in. 403: insufficient role. 404: unknown resource. 405: method not allowed. 409: refused in the current state. 413: request too large. 429: too many failed logins. 500: failed. 502: a node is unreachable. 503: busy. 504: timed out.",
+                    "description": "400: invalid request or unknown object. 401: not logged in. \
+                         403: insufficient role. 404: unknown resource. 405: method not allowed. \
+                         409: refused in the current state. 413: request too large. 429: too \
+                         many failed logins. 500: failed. 502: a node is unreachable. 503: busy. \
+                         504: timed out.",
                     "content": { "application/json": { "schema": refused } },
                 } },
                 "securitySchemes": { "login": { "type": "http", "scheme": "bearer", "description": "The `token` returned by a login." } },

@@ -56,7 +56,8 @@ struct State {
 }
 
 fn failed(err: impl std::fmt::Display) -> Failure {
-    let hint = "specify an address of this machine with --address, and make sure that no other `understudy console` is running";
+    let hint = "specify an address of this machine with --address, and make sure that no other \
+         `understudy console` is running";
     Failure::new(FailureKind::Failed, FAILED_OPERATION, err.to_string(), hint)
 }
 
@@ -176,7 +177,8 @@ pub fn serve(
             break browser;
         }
         if console.began.elapsed() > limits::SETUP_TIMEOUT {
-            let hint = "run `understudy console` again; if the other server has already joined, run `systemctl enable --now understudy` first";
+            let hint = "run `understudy console` again; if the other server has already joined, \
+                 run `systemctl enable --now understudy` first";
             return Err(Failure::new(
                 FailureKind::TimedOut,
                 FAILED_OPERATION,

@@ -1,6 +1,6 @@
 //! Tests of the connection limits, with slow, numerous and abusive clients.
 
-use super::{ConnectionSlots, TIMEOUT, connect, start_public, send_request};
+use super::{ConnectionSlots, TIMEOUT, connect, send_request, start_public};
 use fsrepl::connection_limiter::PortSlots;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

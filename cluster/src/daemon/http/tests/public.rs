@@ -1,6 +1,6 @@
 //! Tests of the unauthenticated port.
 
-use super::{ConnectionSlots, connect, start_public, send_request, start_public_on};
+use super::{ConnectionSlots, connect, send_request, start_public, start_public_on};
 use socket2::SockRef;
 use std::io::{Read, Write};
 use std::process::Command;
