@@ -1,4 +1,8 @@
 //! Operations on file content: read, write, fallocate, seek, copy and fsync.
+//!
+//! An fsync writes any deferred mtime, sends FSYNC under the object's lock, releases the lock, and
+//! flushes locally while the secondary does the same. `split_completion` replies when both halves
+//! have finished, with the first error.
 
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Timestamp};

@@ -2,6 +2,11 @@
 //!
 //! The supervisor connects, resyncs and then mirrors. If the secondary is lost, it records that
 //! durably before any write is acknowledged without it.
+//!
+//! The secondary drops its dirty regions only when the data that they cover is durable on the
+//! primary, including data that the primary received while it was itself a secondary
+//! (`flush_received_data`). The primary records that it is no longer alone before it sends
+//! SYNC_DONE, because the secondary may be promoted from then on.
 
 mod degraded;
 mod keepalive;

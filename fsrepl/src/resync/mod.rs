@@ -8,6 +8,9 @@
 //! affected object. Live operations and the resync therefore share one order and never overtake
 //! each other. Changes to dirty objects are not sent, because the resync reads them later under the
 //! same lock.
+//!
+//! An object that is created during the resync is in sync from the start only if the attributes of
+//! its directory are, because it inherits default ACLs and flags from them.
 
 mod content;
 pub mod digest;
