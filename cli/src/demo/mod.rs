@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! steps.rs         the scenario
-//! stage.rs         setup and teardown
+//! environment.rs   setup and teardown
 //! hosts.rs         the simulated hosts
 //! app.rs           the applications: ledger.rs (built for the demo) and sql.rs (databases)
 //! acknowledged.rs  the clients' record of acknowledgements

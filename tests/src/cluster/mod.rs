@@ -5,7 +5,7 @@
 //! - `node`: the daemon, processes and power of one node
 //! - `control`: requests to a daemon
 //! - `etcd`: an etcd cluster that replaces the witness
-//! - `till`: the test application, which maintains a ledger and is accessed over TCP
+//! - `ledger_server`: the test application, which maintains a ledger and is accessed over TCP
 //! - `client`: clients of that application, which record the acknowledgements
 //! - `vip_monitor`: checks that only one host has the virtual address
 

@@ -1,7 +1,7 @@
 //! Tests etcd as the quorum. It must grant a generation only once, regardless of member failures,
 //! and must grant nothing after being restored from an old snapshot.
 //!
-//! Tests of whole clusters with etcd are in `host_gone.rs`, `witness_away.rs` and `paused.rs`.
+//! Tests of whole clusters with etcd are in `host_gone.rs`, `witness_down.rs` and `paused.rs`.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use cluster::config;
