@@ -199,7 +199,11 @@ impl ConsoleAccess {
         match Users::load(config) {
             Ok(users) => *self.users.write() = users,
             Err(err) => {
-                tracing::error!(%err, file = USERS_FILE, "failed to load the console's users: keeping the current ones")
+                tracing::error!(
+                    %err,
+                    file = USERS_FILE,
+                    "failed to load the console's users: keeping the current ones"
+                )
             }
         }
     }

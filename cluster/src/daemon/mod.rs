@@ -238,7 +238,11 @@ fn build_node(
     for removed in
         Manager::clean_stale_except(&record, &primary_modules).map_err(startup_failure)?
     {
-        tracing::warn!(address = %removed.ip, interface = removed.interface, "removed a virtual address left by a crashed daemon");
+        tracing::warn!(
+            address = %removed.ip,
+            interface = removed.interface,
+            "removed a virtual address left by a crashed daemon"
+        );
     }
     let node_slot: Arc<std::sync::OnceLock<std::sync::Weak<Node>>> = Arc::default();
     let callback_slot = node_slot.clone();

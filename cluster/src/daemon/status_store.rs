@@ -442,7 +442,11 @@ impl StatusStore {
             .map_err(io::Error::other)
             .and_then(|text| durable::replace_using_spare(&self.desired_file(module), &text));
         if let Err(err) = stored {
-            tracing::error!(module, %err, "failed to store the operator's setting; it will be lost when the daemon restarts");
+            tracing::error!(
+                module,
+                %err,
+                "failed to store the operator's setting; it will be lost when the daemon restarts"
+            );
         }
     }
 

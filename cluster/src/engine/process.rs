@@ -359,7 +359,11 @@ fn write_spec(file: &Path, text: &[u8]) -> io::Result<(PathBuf, Stdio)> {
     let Err(err) = fs::write(file, text) else {
         return Ok((file.to_owned(), Stdio::null()));
     };
-    tracing::warn!(%err, file = %file.display(), "failed to write the engine's specification; passing it through memory instead");
+    tracing::warn!(
+        %err,
+        file = %file.display(),
+        "failed to write the engine's specification; passing it through memory instead"
+    );
     let mut memory = File::from(rustix::fs::memfd_create(
         "engine",
         rustix::fs::MemfdFlags::CLOEXEC,
@@ -378,7 +382,11 @@ fn open_log(path: &Path) -> io::Result<File> {
         File::options().create(true).append(true).open(path)
     };
     opened.or_else(|err| {
-        tracing::warn!(%err, file = %path.display(), "failed to open the log; the engine will run without one");
+        tracing::warn!(
+            %err,
+            file = %path.display(),
+            "failed to open the log; the engine will run without one"
+        );
         File::options().write(true).open("/dev/null")
     })
 }
@@ -438,7 +446,10 @@ pub fn write_exit_record(run: &Path, engine: &str, failure: &Failure) {
         .and_then(|text| fs::write(&temp_path, text))
         .and_then(|()| fs::rename(&temp_path, path));
     if let Err(err) = written {
-        tracing::warn!(%err, "failed to record the reason for the engine's exit; it appears only in this log");
+        tracing::warn!(
+            %err,
+            "failed to record the reason for the engine's exit; it appears only in this log"
+        );
         let _ = fs::remove_file(temp_path);
     }
 }

@@ -1,5 +1,5 @@
 //! The health summary messages for every state of a module. Each tells an on-call operator what
-//! happened, whether data is lost, and what to do next. `words.snap` shows them with the
+//! happened, whether data is lost, and what to do next. `messages.snap` shows them with the
 //! placeholders substituted.
 //!
 //! | placeholder | value |

@@ -444,7 +444,11 @@ impl JoinHandler {
                 }
             }
             Err(err) => {
-                tracing::debug!(%from, %err, "rejected a connection that is not a valid join attempt")
+                tracing::debug!(
+                    %from,
+                    %err,
+                    "rejected a connection that is not a valid join attempt"
+                )
             }
         }
     }

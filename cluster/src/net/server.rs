@@ -433,7 +433,11 @@ fn spawn_connection(
 ) {
     let Some(unauthenticated_slot) = table.unauthenticated.acquire(from.ip(), &stream) else {
         if let Some(suppressed) = table.overload_log.try_log() {
-            tracing::warn!(%from, suppressed, "closed a connection: too many unauthenticated connections");
+            tracing::warn!(
+                %from,
+                suppressed,
+                "closed a connection: too many unauthenticated connections"
+            );
         }
         return;
     };
@@ -451,6 +455,11 @@ fn spawn_connection(
         .spawn(move || on_connection(connection))
         && let Some(suppressed) = table.overload_log.try_log()
     {
-        tracing::warn!(%error, %from, suppressed, "closed a connection: failed to start its thread");
+        tracing::warn!(
+            %error,
+            %from,
+            suppressed,
+            "closed a connection: failed to start its thread"
+        );
     }
 }

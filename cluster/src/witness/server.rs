@@ -185,7 +185,11 @@ impl VoteHandler {
         if let Err(error) = self.store.write().reload_keys()
             && let Some(suppressed) = self.error_log.try_log()
         {
-            tracing::error!(%error, suppressed, "failed to read the key directory; continuing with the previous keys");
+            tracing::error!(
+                %error,
+                suppressed,
+                "failed to read the key directory; continuing with the previous keys"
+            );
         }
     }
 

@@ -418,7 +418,11 @@ impl ReplicatedDir {
         match self.stage(id).and_then(|()| self.objects.stat(id)) {
             Ok(stat) => self.name_staged((id, &stat), at, true, done),
             Err(err) => {
-                tracing::warn!(%id, %err, "failed to read a file for replication; a resync will send it");
+                tracing::warn!(
+                    %id,
+                    %err,
+                    "failed to read a file for replication; a resync will send it"
+                );
                 self.defer_to_resync(done)
             }
         }

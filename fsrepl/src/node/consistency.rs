@@ -148,7 +148,10 @@ pub(super) fn record_primary_stop(meta_dir: &OwnedFd, identity: &Identity) {
 /// A failure is only logged: without the record, the next snapshot gets the weaker label.
 fn record_stop(meta_dir: &OwnedFd, identity: &Identity, consistency: Consistency) {
     if let Err(err) = FlushRecord::new(identity, consistency).store(meta_dir) {
-        tracing::warn!(%err, "failed to record a clean stop; after a reboot this copy counts as crash-consistent");
+        tracing::warn!(
+            %err,
+            "failed to record a clean stop; after a reboot this copy counts as crash-consistent"
+        );
     }
 }
 

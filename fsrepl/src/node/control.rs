@@ -177,7 +177,12 @@ fn listen(run: &Path, files: &EngineFiles, name: &str) -> io::Result<UnixListene
     if files.is_truncated()
         && let Err(err) = fs::write(&files.name, name)
     {
-        tracing::warn!(name, %err, file = %files.name.display(), "failed to write the engine's name file; the engine will be missing from lists");
+        tracing::warn!(
+            name,
+            %err,
+            file = %files.name.display(),
+            "failed to write the engine's name file; the engine will be missing from lists"
+        );
     }
     let directory = File::open(run)?;
     let listener = UnixListener::bind(short_socket_path(&directory, &files.socket))?;

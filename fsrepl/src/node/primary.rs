@@ -38,7 +38,10 @@ pub fn run(options: MountOptions, report: Reporter) -> EngineResult {
     let tree = take_over(&options.dir, &report)?;
     let stop = StopSignal::listen().map_err(|err| replication_failure(&options.dir, err))?;
     if let Err(err) = privilege::drop_sys_resource() {
-        tracing::warn!(%err, "failed to drop CAP_SYS_RESOURCE: quotas and reserved blocks are not enforced");
+        tracing::warn!(
+            %err,
+            "failed to drop CAP_SYS_RESOURCE: quotas and reserved blocks are not enforced"
+        );
     }
     if options.passthrough {
         return run_passthrough(&options, &tree, &stop, &report);
@@ -87,7 +90,10 @@ fn run_replicated(
     if identity.state.cache() == Some(Cache::Intact)
         && let Err(err) = crate::sys::syncfs(tree)
     {
-        tracing::error!(%err, "cannot flush the replicated directory; its unflushed writes may be lost");
+        tracing::error!(
+            %err,
+            "cannot flush the replicated directory; its unflushed writes may be lost"
+        );
         identity.record_failed_flush(tree);
     }
     let lost_power = identity
@@ -134,7 +140,10 @@ fn run_replicated(
         .table
         .reserve_ids_below(ObjectId(next + IDS_SKIPPED));
     if let Err(error) = volume.objects.table.commit(volume.objects.table.floor()) {
-        tracing::warn!(%error, "failed to record the next inode number: some numbers may be reused after a crash");
+        tracing::warn!(
+            %error,
+            "failed to record the next inode number: some numbers may be reused after a crash"
+        );
     }
     volume.activity_log = Some(activity_log.clone());
     volume.sink = Some(primary.clone() as Arc<dyn ReplicationSink>);
@@ -249,7 +258,11 @@ fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
     );
     match found {
         Ok(found) if found.changed > 0 => {
-            tracing::warn!(changed = found.changed, paths = ?found.paths, "modified while nothing was mounted; resynchronising the secondary");
+            tracing::warn!(
+                changed = found.changed,
+                paths = ?found.paths,
+                "modified while nothing was mounted; resynchronising the secondary"
+            );
             shared.primary.drop_peer(
                 "the directory was modified while nothing was mounted",
                 "changed_underneath",
@@ -499,7 +512,10 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
         Ok(()) => stable,
         Err(error) => {
             // A full disk must not prevent shutdown. Keep the dirty regions instead.
-            tracing::warn!(%error, "failed to write the object table: some inode numbers will change");
+            tracing::warn!(
+                %error,
+                "failed to write the object table: some inode numbers will change"
+            );
             0
         }
     };

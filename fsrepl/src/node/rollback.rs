@@ -67,7 +67,10 @@ pub(super) fn prepare_snapshot(
     match snapshot::prepare(meta_dir, header) {
         // Only the resync can free space here, by applying the primary's deletions.
         Err(err) if is_out_of_space(&err) => {
-            tracing::warn!(%err, "failed to create the pre-resync snapshot; the resync runs without one");
+            tracing::warn!(
+                %err,
+                "failed to create the pre-resync snapshot; the resync runs without one"
+            );
             snapshot::discard(meta_dir)
         }
         other => other,
@@ -96,7 +99,10 @@ pub(super) fn activate_snapshot(
                 || is_out_of_space(&err)
                 || budget == Some(0) =>
         {
-            tracing::warn!(%err, "failed to open the pre-resync snapshot; the resync runs without it");
+            tracing::warn!(
+                %err,
+                "failed to open the pre-resync snapshot; the resync runs without it"
+            );
             discard_in_background(meta_dir).map_err(|err| {
                 format!("failed to remove an unusable pre-resync snapshot: {err}; check the disk")
             })?;
@@ -120,7 +126,10 @@ fn discard_in_background(meta_dir: &OwnedFd) -> io::Result<()> {
     let meta_dir = rustix::io::dup(meta_dir)?;
     let work = move || {
         if let Err(err) = snapshot::remove_discarded(&meta_dir) {
-            tracing::warn!(%err, "failed to delete the discarded pre-resync snapshot; the next start retries");
+            tracing::warn!(
+                %err,
+                "failed to delete the discarded pre-resync snapshot; the next start retries"
+            );
         }
     };
     std::thread::Builder::new()
@@ -138,7 +147,10 @@ pub(super) fn remove_stale(meta_dir: &OwnedFd, identity: Option<&Identity>) {
         Ok(())
     };
     if let Err(err) = discarded.and_then(|()| Ok(snapshot::remove_discarded(meta_dir)?)) {
-        tracing::warn!(%err, "failed to remove a stale pre-resync snapshot; the next session retries");
+        tracing::warn!(
+            %err,
+            "failed to remove a stale pre-resync snapshot; the next session retries"
+        );
     }
 }
 

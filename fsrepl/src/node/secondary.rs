@@ -442,7 +442,10 @@ impl Secondary {
         let _ = keepalive_thread.join();
         let _ = mtime_thread.join();
         if let Err(err) = objects.reset_staging_dir() {
-            tracing::warn!(%err, "failed to remove partially received files; the next session retries");
+            tracing::warn!(
+                %err,
+                "failed to remove partially received files; the next session retries"
+            );
         }
         let (reason, code) = if self.primary_stopped_cleanly.load(SeqCst) {
             ("the primary stopped".to_owned(), "primary_left")
@@ -522,7 +525,11 @@ impl Secondary {
                 );
             }
         };
-        tracing::warn!(changed = found.changed, paths = ?found.paths, "files were modified while no engine was running; the next session reverts them");
+        tracing::warn!(
+            changed = found.changed,
+            paths = ?found.paths,
+            "files were modified while no engine was running; the next session reverts them"
+        );
         if preserve && let Err(err) = self.preserve_out_of_band_changes(&keys) {
             return tracing::error!(
                 %err,
@@ -542,7 +549,10 @@ impl Secondary {
         match marked {
             Ok(()) => Marker::Unscanned.remove(&self.meta_dir, spans),
             Err(error) => {
-                tracing::error!(%error, "failed to record the out-of-band modifications in the activity log")
+                tracing::error!(
+                    %error,
+                    "failed to record the out-of-band modifications in the activity log"
+                )
             }
         }
         drop(out_of_band_keys);

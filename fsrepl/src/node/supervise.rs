@@ -130,7 +130,10 @@ impl PrimaryShared {
         // A flush that began while the pair was in sync may have missed the last mirrored writes.
         let completes_origin = self.unflushed_generation();
         crate::sys::syncfs(&self.root).inspect_err(|err| {
-            tracing::error!(%err, "cannot flush the replicated directory; its unflushed writes may be lost");
+            tracing::error!(
+                %err,
+                "cannot flush the replicated directory; its unflushed writes may be lost"
+            );
             self.has_failed_flush.store(true, SeqCst);
             self.activity_log.begin().report_unknown_outcome();
             self.identity.lock().record_failed_flush(&self.root);

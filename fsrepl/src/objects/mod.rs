@@ -357,7 +357,11 @@ impl Objects {
         {
             return Err(Errno::NOENT);
         }
-        tracing::debug!(%id, inode = stat.st_ino, "dropping an object whose removal was lost in a crash");
+        tracing::debug!(
+            %id,
+            inode = stat.st_ino,
+            "dropping an object whose removal was lost in a crash"
+        );
         self.record_removal(id, stat.st_ino);
         Ok(None)
     }

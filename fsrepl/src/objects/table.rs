@@ -232,7 +232,10 @@ impl Table {
         read(store).unwrap_or_else(|_| {
             let _write_guard = self.write_lock.lock();
             read(store).unwrap_or_else(|err| {
-                tracing::error!(%err, "failed to read the object table; the affected objects are treated as new");
+                tracing::error!(
+                    %err,
+                    "failed to read the object table; the affected objects are treated as new"
+                );
                 self.read_failures.fetch_add(1, SeqCst);
                 T::default()
             })

@@ -119,7 +119,11 @@ impl Unnamed {
         if let Some(dir) = self.dir.get()
             && let Err(err) = unlinkat(dir, link_name(id), AtFlags::empty())
         {
-            tracing::warn!(%id, %err, "failed to remove an unlinked file: its space is freed at the next start");
+            tracing::warn!(
+                %id,
+                %err,
+                "failed to remove an unlinked file: its space is freed at the next start"
+            );
         }
         true
     }

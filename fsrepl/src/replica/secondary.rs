@@ -460,7 +460,10 @@ impl Session {
             ),
         };
         if let Err(err) = freed {
-            tracing::error!(%err, "failed to free space by discarding the pre-resync snapshot or parked files");
+            tracing::error!(
+                %err,
+                "failed to free space by discarding the pre-resync snapshot or parked files"
+            );
         }
     }
 
@@ -695,9 +698,21 @@ impl Applier<'_> {
             // A failing resync is retried repeatedly, and the reason for the end of its session is
             // logged once elsewhere.
             if self.session.was_in_sync() {
-                tracing::error!(kind = op.kind, object = %op.object, seq, %ended, "failed to apply an operation");
+                tracing::error!(
+                    kind = op.kind,
+                    object = %op.object,
+                    seq,
+                    %ended,
+                    "failed to apply an operation"
+                );
             } else {
-                tracing::debug!(kind = op.kind, object = %op.object, seq, %ended, "failed to apply a resync operation");
+                tracing::debug!(
+                    kind = op.kind,
+                    object = %op.object,
+                    seq,
+                    %ended,
+                    "failed to apply a resync operation"
+                );
             }
         })?;
         if header.flags & op::MORE != 0 && header.kind == kind::WRITE {

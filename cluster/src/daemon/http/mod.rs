@@ -119,7 +119,11 @@ pub fn start(node: &Arc<Node>, protected: Option<TlsEndpoint>) -> io::Result<Htt
     let http = serve(public, protected, Arc::new(source), &port_slots)?;
     // A failure of the console does not affect the other servers.
     if let Err(err) = open_console(node, &addresses, http.runtime.as_ref()) {
-        tracing::error!(%err, port = node.cluster.ports.console, "failed to start the console: change `console` in [ports] of cluster.toml");
+        tracing::error!(
+            %err,
+            port = node.cluster.ports.console,
+            "failed to start the console: change `console` in [ports] of cluster.toml"
+        );
     }
     Ok(http)
 }

@@ -128,7 +128,10 @@ impl TlsEndpoint {
                 tracing::info!("reloaded the certificate, key and token of the HTTP server");
             }
             (Err(failure), _) | (_, Err(failure)) => {
-                tracing::error!(%failure, "failed to reload the certificate, key and token; keeping the previous ones")
+                tracing::error!(
+                    %failure,
+                    "failed to reload the certificate, key and token; keeping the previous ones"
+                )
             }
         }
     }

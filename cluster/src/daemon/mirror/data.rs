@@ -246,7 +246,11 @@ impl LocalReplica {
                 continue;
             }
             if let Err(failure) = ReadOnlyCover::attach(&directory.path) {
-                tracing::warn!(module = self.module, %failure, "failed to protect the directory; it can be modified without being replicated");
+                tracing::warn!(
+                    module = self.module,
+                    %failure,
+                    "failed to protect the directory; it can be modified without being replicated"
+                );
             }
         }
     }
@@ -256,7 +260,11 @@ impl LocalReplica {
     pub fn unguard(&self) {
         for directory in &self.directories {
             if let Err(failure) = mount::remove_stale_mounts(&directory.path) {
-                tracing::warn!(module = self.module, %failure, "failed to remove the read-only guard");
+                tracing::warn!(
+                    module = self.module,
+                    %failure,
+                    "failed to remove the read-only guard"
+                );
             }
         }
     }
@@ -457,7 +465,11 @@ impl Mirror {
             .name("release".into())
             .spawn(move || worker.run())
         {
-            tracing::error!(module = self.module.name, %err, "failed to start the thread that finds processes blocking the unmount");
+            tracing::error!(
+                module = self.module.name,
+                %err,
+                "failed to start the thread that finds processes blocking the unmount"
+            );
         }
     }
 }

@@ -84,14 +84,22 @@ impl Mirror {
                     .yield_to(next, self.engine.is_some(), self.app.is_running())
                 {
                     Ok(()) => {
-                        tracing::info!(module = self.module.name, %next, "consented to the peer continuing without this node");
+                        tracing::info!(
+                            module = self.module.name,
+                            %next,
+                            "consented to the peer continuing without this node"
+                        );
                         inputs.extend([
                             Input::Stored(self.disk.stored()),
                             Input::ConsentRecorded(response),
                         ]);
                     }
                     Err(failure) => {
-                        tracing::warn!(module = self.module.name, %failure, "failed to record consent, so it is not given")
+                        tracing::warn!(
+                            module = self.module.name,
+                            %failure,
+                            "failed to record consent, so it is not given"
+                        )
                     }
                 }
             }
@@ -121,7 +129,11 @@ impl Mirror {
                             .for_each(|effect| self.perform(effect, inputs));
                     }
                     Err(failure) => {
-                        tracing::debug!(module = self.module.name, %failure, "failed to record the failover lease");
+                        tracing::debug!(
+                            module = self.module.name,
+                            %failure,
+                            "failed to record the failover lease"
+                        );
                         inputs.push_back(Input::LeaseMoveFailed(session));
                     }
                 }
@@ -263,7 +275,11 @@ impl Mirror {
             self.stale.evict_on_secondary();
         }
         if let Err(cause) = engine.call_all(&api::Request::Quiesce {}) {
-            tracing::warn!(module = self.module.name, %cause, "the engine failed to close its session; killing it");
+            tracing::warn!(
+                module = self.module.name,
+                %cause,
+                "the engine failed to close its session; killing it"
+            );
             engine.kill();
         }
         self.stop_engine();
@@ -275,7 +291,11 @@ impl Mirror {
             return;
         };
         if let Err(cause) = engine.call_all(&api::Request::Fence {}) {
-            tracing::warn!(module = self.module.name, %cause, "the engine failed to stop acknowledging writes; killing it");
+            tracing::warn!(
+                module = self.module.name,
+                %cause,
+                "the engine failed to stop acknowledging writes; killing it"
+            );
             engine.kill();
         }
     }
@@ -339,7 +359,11 @@ impl Mirror {
             });
         if let Err(cause) = spawned {
             // This is not a refusal, so report a timeout, after which the request is repeated.
-            tracing::error!(module = self.module.name, %cause, "failed to start the thread for the promotion request");
+            tracing::error!(
+                module = self.module.name,
+                %cause,
+                "failed to start the thread for the promotion request"
+            );
             inputs.push_back(Input::Event(Event::SuspendTimeout));
         }
     }
@@ -353,7 +377,10 @@ impl Mirror {
             Ok(Reply::Known { record, .. }) => record.map_or(0, |record| record.version),
             Ok(_) => 0,
             Err(cause) => {
-                return tracing::warn!(%cause, "failed to send the operator's override to the witness");
+                return tracing::warn!(
+                    %cause,
+                    "failed to send the operator's override to the witness"
+                );
             }
         };
         let force = WitnessRequest::Force {
@@ -377,7 +404,12 @@ impl Mirror {
             !self.ensure_application_stopped()
         };
         if let Err(failure) = self.disk.record(change, engine_running, app_running) {
-            tracing::error!(module = self.module.name, %failure, ?change, "failed to record a change of the replica");
+            tracing::error!(
+                module = self.module.name,
+                %failure,
+                ?change,
+                "failed to record a change of the replica"
+            );
         }
         self.guard();
         inputs.push_back(Input::Stored(self.disk.stored()));

@@ -379,7 +379,10 @@ impl PreResyncSnapshot {
             .map_err(io::Error::from)
             .and_then(|()| inner.log.set_stage(Stage::Abandoned(reason.to_owned())));
         if let Err(err) = recorded {
-            tracing::warn!(%err, "failed to mark the pre-resync snapshot as abandoned; removing its log");
+            tracing::warn!(
+                %err,
+                "failed to mark the pre-resync snapshot as abandoned; removing its log"
+            );
             match rustix::fs::unlinkat(&self.snapshot_dir, c"log", rustix::fs::AtFlags::empty()) {
                 Ok(()) | Err(Errno::NOENT) => rustix::fs::fsync(&self.snapshot_dir)?,
                 Err(err) => return Err(err),
@@ -411,7 +414,10 @@ fn spawn_cleanup(snapshot_dir: &OwnedFd) {
     let work = move || {
         for name in [REMOVED_DIR, CLONES_DIR] {
             if let Err(err) = remove_tree(&snapshot_dir, name, &AtomicBool::new(false)) {
-                tracing::warn!(%err, "failed to delete the files of the abandoned pre-resync snapshot");
+                tracing::warn!(
+                    %err,
+                    "failed to delete the files of the abandoned pre-resync snapshot"
+                );
             }
         }
     };

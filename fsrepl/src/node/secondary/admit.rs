@@ -267,7 +267,12 @@ impl Secondary {
         self.registry
             .register(&self.options.name, &self.dir, sender.set)
             .map_err(|failure| record_failed(failure.to_string()))?;
-        tracing::debug!(reason = welcome.reason, code = welcome.code, compare = ?welcome.compare, "admitted a primary");
+        tracing::debug!(
+            reason = welcome.reason,
+            code = welcome.code,
+            compare = ?welcome.compare,
+            "admitted a primary"
+        );
         Ok(welcome)
     }
 
@@ -383,7 +388,10 @@ impl Secondary {
             secondary.status.notify_watchers();
         };
         if let Err(err) = std::thread::Builder::new().name("kept".into()).spawn(count) {
-            tracing::warn!(%err, "failed to start the thread that counts the files in the conflict copy");
+            tracing::warn!(
+                %err,
+                "failed to start the thread that counts the files in the conflict copy"
+            );
         }
     }
 }

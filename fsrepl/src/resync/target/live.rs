@@ -79,7 +79,11 @@ impl ResyncTarget {
         self.mismatches += 1;
         #[cfg(test)]
         eprintln!("mismatch: {affected:?}: {error}");
-        tracing::debug!(?affected, %error, "operation does not match the local tree; its objects will be compared");
+        tracing::debug!(
+            ?affected,
+            %error,
+            "operation does not match the local tree; its objects will be compared"
+        );
         for id in affected {
             let kind = objects.table.with_entry(*id, |entry| entry.kind);
             let kinds = kind.map_or(vec![Kind::File, Kind::Directory, Kind::Symlink], |kind| {

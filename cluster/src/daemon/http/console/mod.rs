@@ -310,7 +310,11 @@ impl Console {
                 {
                     Ok(serving) => drop(open.insert(ip, tokio::spawn(serving))),
                     Err(err) => {
-                        tracing::warn!(%err, %address, "failed to serve the console on this virtual address")
+                        tracing::warn!(
+                            %err,
+                            %address,
+                            "failed to serve the console on this virtual address"
+                        )
                     }
                 }
             }
@@ -347,7 +351,10 @@ impl Console {
                     self.node.console.addresses_changed.notify_one();
                 }
                 Err(err) => {
-                    tracing::error!(%err, "failed to renew the console's certificate: keeping the previous one")
+                    tracing::error!(
+                        %err,
+                        "failed to renew the console's certificate: keeping the previous one"
+                    )
                 }
             }
         }
@@ -994,9 +1001,20 @@ async fn create_module(
         }
         // Log here, because a module whose creation fails has no log of its own. The values are
         // omitted, because they may be secrets.
-        tracing::info!(by = principal.name, %from, module = ?new.name, template = ?new.template, stop = ?new.stop, "module creation requested");
-        let (module, command) = (new.name.clone(), format!("creation of the module from template {}", new.template));
-        operator::create::create_module(node, new).inspect(|_| log_command(node, &module, &principal, &command, from))
+        tracing::info!(
+            by = principal.name,
+            %from,
+            module = ?new.name,
+            template = ?new.template,
+            stop = ?new.stop,
+            "module creation requested"
+        );
+        let (module, command) = (
+            new.name.clone(),
+            format!("creation of the module from template {}", new.template),
+        );
+        operator::create::create_module(node, new)
+            .inspect(|_| log_command(node, &module, &principal, &command, from))
     });
     Ok(created.await??)
 }

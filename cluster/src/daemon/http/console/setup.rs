@@ -220,7 +220,11 @@ impl State {
             }
             Err(failure) => progress_report.trouble = Some(failure.reason),
             Ok(newcomer) => {
-                tracing::info!(name = newcomer.name, addresses = ?newcomer.addresses, "a machine has joined");
+                tracing::info!(
+                    name = newcomer.name,
+                    addresses = ?newcomer.addresses,
+                    "a machine has joined"
+                );
                 progress_report.step = if progress_report
                     .invitation
                     .as_ref()
