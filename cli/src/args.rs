@@ -87,7 +87,7 @@ pub enum Command {
     Status(StatusArgs),
     /// Start a module on all its nodes
     Start(ModuleNodeArgs),
-    /// Stop a module on all nodes, or on one so that the other takes over
+    /// Stop a module on all nodes or on one node
     Stop(ModuleNodeArgs),
     /// Restart the application of a module on its current node
     Restart(ModuleNodeArgs),
@@ -124,7 +124,7 @@ pub enum Command {
     Shutdown(ShutdownArgs),
     /// Create a support bundle that contains no secrets
     Support(SupportArgs),
-    /// Flush all writes to disk on both nodes
+    /// Flush all writes to the disks of both nodes
     ///
     /// This includes stores to memory-mapped files. If no secondary is in sync, only the primary is
     /// flushed.

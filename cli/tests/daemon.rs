@@ -319,7 +319,7 @@ fn promotion_states_the_accepted_loss() {
     daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
     let stdout = run_and_expect(&daemon, &["promote", "db", "--accept", "outdated"], 0, "");
     assert!(
-        stdout.starts_with("accepted data loss: everything that b wrote"),
+        stdout.starts_with("accepted as lost: everything that b wrote"),
         "{stdout}"
     );
     assert_eq!(requests_for(&daemon, "promote")[0]["accept"], "outdated");

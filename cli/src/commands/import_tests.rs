@@ -201,7 +201,8 @@ fn safekit_scripts_run_unmodified() {
         "{stdout}"
     );
     assert!(
-        stdout.contains("it has failed, and is ended") && !stdout.contains("never said"),
+        stdout.contains("treating this as a failure and terminating the script")
+            && !stdout.contains("never said"),
         "{stdout}"
     );
     fs::write(dir.path().join("licence"), "").expect("written");

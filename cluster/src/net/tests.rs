@@ -249,7 +249,7 @@ fn wrong_cluster_node_or_key_is_refused_with_reason() {
         to.clone(),
         keys(&[1]),
     ));
-    assert!(message.contains("answered by node node1"), "{message}");
+    assert!(message.contains("node node1 responded at"), "{message}");
     let message = refusal(client(&to, &[2]));
     assert!(message.contains("different keys"), "{message}");
     assert!(client(&to, &[1]).call(b"\0", LONG_TIMEOUT).is_ok());

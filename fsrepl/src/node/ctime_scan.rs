@@ -102,7 +102,7 @@ pub fn spawn_scanner(
     run_scan: impl Fn(Span) + Send + 'static,
 ) -> std::io::Result<Sender<Instant>> {
     let (sender, requests) = bounded::<Instant>(1);
-    std::thread::Builder::new().name("underneath".into()).spawn(move || {
+    std::thread::Builder::new().name("ctime-scan".into()).spawn(move || {
         for exposed_at in requests {
             match recent_span(&meta_dir, exposed_at.elapsed() + UNGUARDED_SCAN_WINDOW) {
                 Ok(span) => run_scan(span),

@@ -20,7 +20,7 @@
 //!            times          write deferred mtimes and the object table
 //! both       pulse          send keepalives and detect timeouts
 //!            mounts         watch the mount table
-//!            underneath     scan for out-of-band changes
+//!            ctime-scan     scan for out-of-band changes
 //!            control        serve the control socket, with one more thread per client
 //! ```
 //!

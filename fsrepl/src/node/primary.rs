@@ -204,7 +204,7 @@ fn run_replicated(
     if !spans.is_empty() {
         let scanning = shared.clone();
         std::thread::Builder::new()
-            .name("underneath".into())
+            .name("ctime-scan".into())
             .spawn(move || scanning.scan_out_of_band(&spans))
             .map_err(|err| replication_failure(&options.dir, err))?;
     }

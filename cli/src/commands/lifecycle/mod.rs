@@ -544,27 +544,26 @@ fn describe_data_loss(
             if target_status.is_some_and(|node_status| node_status.reason_code == "may_lag") =>
         {
             format!(
-                "the last changes of {other}, flushed ones too: up to {} s and {} a directory if \
-                 it has died, and all that it wrote since if it is only cut off; when {other} \
-                 returns, they are kept aside there (`understudy kept`)",
+                "the latest changes on {other}, even flushed ones: up to {} s and {} per directory \
+                 if it has failed, or everything since the disconnection if it is still running; \
+                 when {other} returns, it saves them as a conflict copy (`understudy kept`)",
                 fsrepl::limits::WRITE_BEHIND_AGE.as_secs(),
                 crate::render::format_bytes(fsrepl::limits::WRITE_BEHIND_BYTES)
             )
         }
         Accept::Outdated => format!(
             "everything that {other} wrote after {target} was last up to date{since}; when \
-             {other} returns, its own changes are kept aside there (`understudy kept`) and its \
-             directories become a copy of {target}'s"
+             {other} returns, it saves its changes as a conflict copy (`understudy kept`) and is \
+             resynchronised from {target}"
         ),
         Accept::Inconsistent => format!(
-            "the copy on {target} was never finished, so files are of different moments or \
-             missing, and the application may not start or may find damage; when {other} \
-             returns, its own data is kept aside there and its directories become a copy of \
-             {target}'s"
+            "the resync to {target} is incomplete, so files may be missing or of different ages, \
+             and the application may fail to start or find corruption; when {other} returns, it \
+             saves its data as a conflict copy and is resynchronised from {target}"
         ),
         Accept::Split => format!(
-            "what {other} wrote while both nodes went on alone; it is kept aside on {other} \
-             (`understudy kept`), and its directories become a copy of {target}'s"
+            "everything that {other} wrote during the split brain; {other} saves it as a conflict \
+             copy (`understudy kept`) and is resynchronised from {target}"
         ),
     }
 }

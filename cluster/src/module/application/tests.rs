@@ -249,7 +249,7 @@ fn unexpected_exit_of_a_program_is_reported() {
     signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     assert_eq!(
         running.next(),
-        AppEvent::Failed("the application died by signal 9 (SIGKILL)".into())
+        AppEvent::Failed("the application was killed by signal 9 (SIGKILL)".into())
     );
     assert!(fixture.has_logged("here"));
     running.app.stop(stop());
@@ -459,7 +459,7 @@ fn restarted_daemon_adopts_application_and_output() {
     signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     assert_eq!(
         second.next(),
-        AppEvent::Failed("the application ended".into())
+        AppEvent::Failed("the application exited".into())
     );
     second.app.stop(stop());
     second.expect_stopped();

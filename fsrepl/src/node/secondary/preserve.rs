@@ -51,7 +51,7 @@ impl Secondary {
             secondary.scan_out_of_band(&spans, true);
             *secondary.scan.lock() = StartupScan::NotRunning;
         };
-        let thread = std::thread::Builder::new().name("underneath".into());
+        let thread = std::thread::Builder::new().name("ctime-scan".into());
         thread.spawn(scan).map(drop)
     }
 
