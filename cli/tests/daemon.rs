@@ -381,7 +381,7 @@ fn status_reflects_the_daemon() {
         0,
         "db is running on a. b is in sync and takes over if a fails.",
     );
-    run_and_expect(&healthy, &["status", "nothing"], 2, "one of: db");
+    run_and_expect(&healthy, &["status", "nothing"], 2, "specify one of: db");
     run_and_expect(
         &healthy,
         &["status", "--check"],
@@ -437,7 +437,7 @@ fn engine_requests_go_to_the_primary() {
         "db is flushed to disk on both nodes",
     );
     assert_eq!(requests_for(&daemon, "engine")[0]["verb"], "sync");
-    run_and_expect(&daemon, &["sync", "nothing"], 2, "one of: db");
+    run_and_expect(&daemon, &["sync", "nothing"], 2, "specify one of: db");
 }
 
 #[test]

@@ -639,9 +639,22 @@ impl Machine {
 
     /// Asserts that the journal and the database log show no forced stop or crash recovery.
     fn assert_clean_logs(&self) {
-        let bad = "left-over process|destructive|systemd\\[[0-9]+\\]: .*timed \
-             out|SIGKILL|killing it|killing the remaining";
-        let journal = self.run(&format!("journalctl --no-pager | grep -E '{bad}' || :"));
+        let bad = [
+            "left-over process",
+            "destructive",
+            r"systemd\[[0-9]+\]: .*timed out",
+            "systemctl.* timed out",
+            "Connection timed out",
+            "SIGKILL",
+            "killing it",
+            "killing the remaining",
+        ]
+        .join("|");
+        // The daemon's requests may time out while its peer reboots. Other programs' must not.
+        let journal = self.run(&format!(
+            "journalctl --no-pager | grep -E '{bad}' || :; \
+             journalctl --no-pager | grep -v understudy | grep 'timed out' || :"
+        ));
         let database =
             self.run("grep -E 'interrupted|not properly shut down' /var/log/postgresql/*.log || :");
         assert!(

@@ -423,7 +423,7 @@ impl PowerCutPair {
             let output = self.machines[primary].engine_output();
             let reason = output
                 .iter()
-                .any(|line| line.contains("crashed while both nodes were in sync"));
+                .any(|line| line.contains("(crash or disk error) while both nodes were in sync"));
             assert!(
                 code == 3 && reason,
                 "{} did not become primary: {output:#?}",

@@ -214,7 +214,7 @@ fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
         let acknowledged = clients.stats().acknowledged;
         let (code, text) = site.nodes[0].try_run_cli(["status", "--check"]);
         assert_eq!(code, Some(2), "{text}");
-        assert!(text.contains("timed out after"), "{text}");
+        assert!(text.contains("timed out after 2s"), "{text}");
         let (_, text) = site.nodes[0].try_run_cli(["status", MODULE]);
         assert!(text.contains("fence confirm"), "{text}");
         // The third run begins only after the second has failed.

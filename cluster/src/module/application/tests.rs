@@ -295,7 +295,12 @@ fn force_stop_kills_process_that_ignores_sigterm() {
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
     running.app.stop(stop());
-    fixture.wait_for_log("waiting for ");
+    wait_for("the wait for the process to be logged", || {
+        let lines = fixture.lines.lock();
+        lines
+            .iter()
+            .any(|line| line.contains("waiting for ") && line.contains(" to exit"))
+    });
     assert!(!has_exited(pid) && running.events.is_empty());
     running.app.force_stop(stop());
     running.expect_stopped();

@@ -344,7 +344,7 @@ mod tests {
         assert!(
             probe_http(&url, None, None, Duration::from_millis(300))
                 .unwrap_err()
-                .contains("/ failed: ")
+                .starts_with(&format!("request to {url} failed: "))
         );
     }
 

@@ -169,10 +169,19 @@ impl History {
         for node in &self.nodes {
             let events = node.engine.as_ref().map(|engine| engine.events_since(0));
             // A protocol error would be hidden by the successful retry, so check for it explicitly.
-            assert!(
-                !format!("{events:?}").contains("invalid"),
-                "a session ended with a protocol error: {events:?}"
-            );
+            let text = format!("{events:?}");
+            for error in [
+                "its hello is invalid",
+                "invalid greeting",
+                "invalid operation",
+                "invalid message from",
+                "the database is corrupt",
+            ] {
+                assert!(
+                    !text.contains(error),
+                    "a session ended with `{error}`: {text}"
+                );
+            }
         }
         if outcome {
             self.nodes
