@@ -135,12 +135,12 @@ pub fn delay_flush() {
     }
 }
 
-/// `UNDERSTUDY_TEST_SCAN_DELAY=3s`: the scan for out-of-band modifications starts this much later,
-/// as if it had to walk a large tree first.
-pub fn delay_scan() {
-    let delay = test_variable("UNDERSTUDY_TEST_SCAN_DELAY");
-    if let Some(delay) = delay.and_then(|text| humantime::parse_duration(&text).ok()) {
-        tracing::warn!(?delay, "a test delays the scan");
+/// Sleeps for the duration in the environment variable `variable`, such as `3s`, if it is set.
+pub fn delay(variable: &str) {
+    if let Some(delay) =
+        test_variable(variable).and_then(|text| humantime::parse_duration(&text).ok())
+    {
+        tracing::warn!(variable, ?delay, "a test injects a delay");
         std::thread::sleep(delay);
     }
 }

@@ -100,9 +100,11 @@ pub const RECEIVE_BUFFER: usize = 256 * 1024;
 /// Maximum size in bytes of a connection's receive buffer.
 pub const RECEIVE_BUFFER_MAX: usize = 2 * FRAME_TOTAL;
 /// Maximum bytes of application data in a handshake.
-pub const MAX_HELLO_BYTES: usize = 32 * 1024;
-/// Dirty regions in a hello: at most 19 bytes each, which leaves half of [`MAX_HELLO_BYTES`] for
-/// the rest.
+pub const MAX_HELLO_BYTES: usize = 512 * 1024;
+/// Dirty regions in a hello if the secondary makes a conflict copy of them, where a coarser summary
+/// would cost disk space. Each takes at most 19 bytes of [`MAX_HELLO_BYTES`].
+pub const HELLO_DIRTY_REGIONS_EXACT: usize = 16 * 1024;
+/// Dirty regions in any other hello.
 pub const HELLO_DIRTY_REGIONS: usize = 800;
 /// Maximum length of the reason in a refusal sent to the peer.
 pub const MAX_REFUSAL_LEN: usize = 1024;

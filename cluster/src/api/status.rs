@@ -234,6 +234,9 @@ pub struct ModuleState {
     /// On a primary, the number of differences that the last verify found and did not repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unrepaired_differences: Option<u64>,
+    /// On a primary, true if a flush has failed, so that its disk may lack acknowledged writes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub flush_failed: bool,
     /// When and how the service started on this node.
     pub service: Option<Service>,
     /// While the other node is serving, the resources that clients would not reach if this node

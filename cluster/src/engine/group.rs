@@ -344,6 +344,7 @@ pub fn merge_views(views: &[EngineView], names: &[String]) -> Option<EngineView>
         suspension,
         congestion: views.iter().find_map(|view| view.congestion),
         unrepaired_differences: views.iter().map(|view| view.unrepaired_differences).sum(),
+        flush_failed: views.iter().any(|view| view.flush_failed),
         verifying: views.iter().any(|view| view.verifying),
         resync_blocked: views.iter().find_map(|view| view.resync_blocked.clone()),
         resync: Resync::sum(views.iter().map(|view| &view.resync)),

@@ -559,6 +559,16 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
             ),
         );
     }
+    if let Some(primary) = module.nodes.iter().find(|on| on.flush_failed) {
+        found.warn(
+            "flush_failed",
+            format!(
+                "a flush of {name} has failed on {}, so its disk may lack acknowledged writes; run \
+                 `understudy swap {name}`, then check that disk",
+                primary.node
+            ),
+        );
+    }
     if let Some(count) = module.nodes.iter().find_map(|on| on.unrepaired_differences) {
         found.warn(
             "copies_differ",

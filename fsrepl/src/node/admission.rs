@@ -299,7 +299,7 @@ fn conflict_scope(
         || local_identity.state.has_unreplicated_writes();
     // This applies even if the receiver has lost its cache too: the two kernels may have written
     // back different pages.
-    if !may_differ_anywhere && origin != Origin::LostCache {
+    if !may_differ_anywhere && !origin.may_lack_writes() {
         return None;
     }
     Some(match (compare, local_identity.state.role()) {
@@ -491,6 +491,8 @@ mod tests {
             let expected = Some(ConflictScope::ChangesOfBoth);
             assert_eq!(conflict_of(&primary, &secondary), expected);
             secondary.state = secondary.state.lose_cache();
+            assert_eq!(conflict_of(&primary, &secondary), expected);
+            primary.mark_forced();
             assert_eq!(conflict_of(&primary, &secondary), expected);
             secondary.require_full_resync();
             let scope = conflict_of(&primary, &secondary);

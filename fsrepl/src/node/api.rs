@@ -210,6 +210,9 @@ pub struct EngineView {
     /// Differences that the last verify found and did not repair.
     #[serde(default)]
     pub unrepaired_differences: u64,
+    /// A flush of the primary's file system has failed, so its disk may lack acknowledged writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub flush_failed: bool,
     /// A verify or repair is running.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub verifying: bool,

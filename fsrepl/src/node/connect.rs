@@ -79,6 +79,9 @@ impl From<HandshakeError> for ConnectError {
                 message,
                 "check the address and port of the receiver",
             ),
+            HandshakeError::HelloTooLong(_) => {
+                refusal("protocol", message, "use fewer or shorter exclude patterns")
+            }
             _ => ConnectError::Unreachable(message),
         }
     }

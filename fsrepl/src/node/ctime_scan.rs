@@ -138,7 +138,7 @@ pub fn scan(
     stop: &AtomicBool,
     mut mark: impl FnMut(ObjectId, Kind),
 ) -> Sys<ScanResult> {
-    crate::faults::delay_scan();
+    crate::faults::delay("UNDERSTUDY_TEST_SCAN_DELAY");
     credentials::as_root();
     let mut result = ScanResult::default();
     let changed = |stat: &Stat| spans.iter().any(|span| span.contains(ctime(stat)));

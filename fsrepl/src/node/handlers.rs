@@ -164,6 +164,7 @@ fn watch(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> EngineVie
             bytes: backlog.bytes,
             seconds: age.as_secs_f64(),
         }),
+        flush_failed: shared.has_failed_flush.load(SeqCst),
         unrepaired_differences: shared.verify.summary().map_or(0, |verify| {
             verify.left_count.unwrap_or(verify.difference_count)
         }),

@@ -24,8 +24,8 @@ use crate::event_flag::EventFlag;
 use crate::id::ObjectId;
 use crate::limits::{
     BUSY_TIMEOUT, CHECKPOINT_SEQUENCE_TIMEOUT, CHECKPOINT_TIMEOUT, HELLO_DIRTY_REGIONS,
-    LAZY_MTIME_DELAY, RECONNECT_MAX_DELAY, RECONNECT_MIN_DELAY, RESYNC_STALL_BACKOFF,
-    RETRY_REPORT_DELAY,
+    HELLO_DIRTY_REGIONS_EXACT, LAZY_MTIME_DELAY, RECONNECT_MAX_DELAY, RECONNECT_MIN_DELAY,
+    RESYNC_STALL_BACKOFF, RETRY_REPORT_DELAY,
 };
 use crate::objects::Housekeeper;
 use crate::op::{Op, kind};
@@ -129,6 +129,9 @@ impl PrimaryShared {
     pub fn flush(&self) -> crate::sys::Sys<()> {
         // A flush that began while the pair was in sync may have missed the last mirrored writes.
         let completes_origin = self.unflushed_generation();
+        if completes_origin.is_some() {
+            faults::delay("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
+        }
         crate::sys::syncfs(&self.root).inspect_err(|err| {
             tracing::error!(
                 %err,
@@ -234,11 +237,16 @@ impl PrimaryShared {
     fn opening(&self) -> RunInfo {
         let dirty = self.activity_log.dirty();
         let id_high_water = dirty.id_high_water.min(self.volume.objects.table.floor());
+        let max_regions = if self.identity.lock().state.origin().may_lack_writes() {
+            HELLO_DIRTY_REGIONS_EXACT
+        } else {
+            HELLO_DIRTY_REGIONS
+        };
         RunInfo {
             incarnation: self.incarnation,
             id_high_water,
             lost_power: self.lost_power.load(SeqCst),
-            dirty: dirty.coarsened(HELLO_DIRTY_REGIONS),
+            dirty: dirty.coarsened(max_regions),
         }
     }
 
@@ -395,6 +403,12 @@ impl Supervisor {
             if self.shared.needs_new_generation() {
                 self.shared
                     .enter_degraded_mode(DIRECTORY_LOST, "directory_lost")?;
+            }
+            // The secondary may hold the only durable copy of some writes, and decides about a
+            // conflict copy only once, from the hello. So the outcome of this flush must be known
+            // first. A failure is recorded in the identity.
+            if self.shared.unflushed_generation().is_some() {
+                let _ = self.shared.flush();
             }
             let identity = self.shared.identity.lock().clone();
             let record_session = |welcome: &Welcome| {

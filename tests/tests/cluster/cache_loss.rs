@@ -110,3 +110,18 @@ fn overruled_secondary_preserves_lost_files() {
         }
     });
 }
+
+#[test]
+fn status_warns_after_a_failed_flush_on_the_primary() {
+    scenario("c-cache-flush-failed", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = with_unflushed_files(lab);
+        rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
+        assert!(!rig.operate(0, &["sync", MODULE]), "the flush succeeded");
+        let secondary = &rig.site.nodes[1];
+        secondary.wait_for_status("aware of the failed flush", REACTION_TIMEOUT, |status| {
+            status["nodes"][0]["flush_failed"] == true
+        });
+        let (code, text) = secondary.try_run_cli(["status", "--check"]);
+        assert!(code != Some(0) && text.contains("flush"), "{text}");
+    });
+}

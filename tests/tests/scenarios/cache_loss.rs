@@ -4,7 +4,7 @@ use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, command, wait_for};
 use tests::fault_injection::loop_disk::LoopDisk;
 use tests::files::pattern;
 use tests::hosts::Host;
@@ -12,11 +12,12 @@ use tests::lab::{Lab, scenario};
 use tests::pair::Pair;
 use tests::survivors::conflict_copies;
 
+const CRASH_AT: &str = "UNDERSTUDY_TEST_FAIL";
 const CONTENT: &str = "acknowledged";
 
-/// Returns a pair that is in sync and has a file that neither node has flushed. `exit_at` is the
-/// fault point at which the primary's engine crashes.
-fn with_unflushed_file(lab: &Arc<Lab>, ack: &str, exit_at: &str) -> (Pair, LoopDisk) {
+/// Returns a pair that is in sync and has a file that neither node has flushed. `hook` is an
+/// environment variable for the primary's engine.
+fn with_unflushed_file(lab: &Arc<Lab>, ack: &str, hook: Option<(&str, &str)>) -> (Pair, LoopDisk) {
     let (a, b) = (lab.host("a"), lab.host("b"));
     let disk = LoopDisk::create(a.dir.join("disk"), 64);
     disk.mount(&a);
@@ -25,7 +26,8 @@ fn with_unflushed_file(lab: &Arc<Lab>, ack: &str, exit_at: &str) -> (Pair, LoopD
     pair.secondary = Some(pair.receive().spawn());
     pair.secondary().wait_ready();
     let mount = pair.mount().args(["--ack", ack]);
-    pair.primary = Some(mount.env("UNDERSTUDY_TEST_FAIL", exit_at).spawn());
+    let (variable, value) = hook.unwrap_or((CRASH_AT, ""));
+    pair.primary = Some(mount.env(variable, value).spawn());
     pair.primary().wait_ready();
     pair.wait_in_sync();
     fs::write(pair.mounted().join("unflushed"), CONTENT).expect("write a file");
@@ -44,7 +46,7 @@ fn remount(pair: &Pair, disk: &LoopDisk) {
 #[test]
 fn a_remounted_primary_does_not_overwrite_the_secondary() {
     scenario("cache-loss", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "memory", "");
+        let (mut pair, disk) = with_unflushed_file(lab, "memory", None);
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         remount(&pair, &disk);
@@ -58,7 +60,8 @@ fn a_remounted_primary_does_not_overwrite_the_secondary() {
 #[test]
 fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
     scenario("cache-loss-degraded", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "memory", "alone-after-identity:1");
+        let (mut pair, disk) =
+            with_unflushed_file(lab, "memory", Some((CRASH_AT, "alone-after-identity:1")));
         pair.secondary.take().expect("the secondary runs").stop();
         let mut primary = pair.primary.take().expect("the primary runs");
         primary.wait_exit(DEFAULT_TIMEOUT);
@@ -66,6 +69,30 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
         remount(&pair, &disk);
         pair.start();
         assert_unflushed_file_is_preserved(&pair);
+    });
+}
+
+/// An inconsistent secondary makes no conflict copy, so the resync must wait for the flush.
+#[test]
+fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
+    scenario("cache-loss-slow-flush", LIMIT, |lab| {
+        let delay = ("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY", "4s");
+        let (mut pair, disk) = with_unflushed_file(lab, "memory", Some(delay));
+        let mark = pair.primary().mark();
+        pair.secondary.take().expect("the secondary runs").kill();
+        pair.wait_alone_since(mark);
+        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary().wait_since(
+            0,
+            "the resync",
+            DEFAULT_TIMEOUT,
+            |event| matches!(event, OutputEvent::State { state, .. } if state == "SECOND"),
+        );
+        disk.shut_down(&pair.a);
+        pair.primary.take().expect("the primary runs").kill();
+        remount(&pair, &disk);
+        let content = fs::read_to_string(pair.a.view(&pair.dir_a).join("unflushed"));
+        assert_eq!(content.expect("read the file"), CONTENT);
     });
 }
 
@@ -79,7 +106,7 @@ fn assert_unflushed_file_is_preserved(pair: &Pair) {
 #[test]
 fn an_async_primary_without_its_cache_causes_a_conflict_copy() {
     scenario("cache-loss-async", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "async", "");
+        let (mut pair, disk) = with_unflushed_file(lab, "async", None);
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         remount(&pair, &disk);
@@ -94,7 +121,7 @@ fn an_async_primary_without_its_cache_causes_a_conflict_copy() {
 #[test]
 fn a_cache_loss_on_both_nodes_causes_a_conflict_copy() {
     scenario("cache-loss-both", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "memory", "");
+        let (mut pair, disk) = with_unflushed_file(lab, "memory", None);
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         pair.secondary.take().expect("the secondary runs").kill();

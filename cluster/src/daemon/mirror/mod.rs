@@ -441,6 +441,7 @@ fn build_snapshot(
         session: Some(machine.view().replication),
         transport: view.and_then(|view| view.transport.clone()),
         congestion: view.and_then(|view| view.congestion),
+        flush_failed: view.is_some_and(|view| view.flush_failed),
         unrepaired_differences: view
             .map(|view| view.unrepaired_differences)
             .filter(|count| *count > 0),
