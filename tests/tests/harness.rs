@@ -176,7 +176,7 @@ fn small_disks_fill_up() {
 }
 
 #[test]
-#[should_panic(expected = "deadline")]
+#[should_panic(expected = "timed out after")]
 fn stuck_scenario_hits_deadline() {
     scenario("stuck", Duration::from_secs(2), |lab| {
         let a = lab.host("a");

@@ -120,8 +120,8 @@ pub struct ReceiveArgs {
     /// Name for `status` [default: DIR]
     #[arg(long, value_name = "NAME", value_parser = name)]
     pub name: Option<String>,
-    /// Replace data in DIR that is unrelated to the primary's or has diverged from it; otherwise
-    /// the primary is refused
+    /// Replace data in DIR that is unrelated to the primary's or has diverged from it, after saving a
+    /// conflict copy; otherwise the primary is refused
     #[arg(long)]
     pub discard_local: bool,
     /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the
@@ -248,7 +248,7 @@ Examples:
   Release all directories before uninstalling:    systemctl stop understudy; understudy release
   Release a module that is no longer configured:  understudy release db
 
-Your files are not changed. The command removes the read-only mount and Understudy's metadata about
+Your files are not changed. The command removes the read-only mount and understudy's metadata about
 the directory. The modules must be stopped on this node, and so must the daemon if they are still in
 its configuration. Removing the package runs this command automatically.";
 

@@ -205,7 +205,7 @@ pub fn invite(args: &InviteArgs, global: &Global) -> EngineResult {
                 "on the {machine}, run as root:\n\
                  \n  {command}\n\
                  \n\
-                 The code is valid for one machine and expires in ten minutes. Waiting for the \
+                 The code is valid for one machine and expires within ten minutes. Waiting for the \
                  machine to join; press Ctrl-C to cancel the invitation."
             )
         },
@@ -256,10 +256,14 @@ fn next_step_hint(
     has_other_nodes: bool,
     daemon_start: Option<&node::DaemonStart>,
 ) -> String {
-    let daemon = if daemon_start == Some(&node::DaemonStart::Manual) {
-        "next: start the daemon on both machines with `understudy daemon`; then "
-    } else {
-        "next: "
+    let daemon = match daemon_start {
+        Some(node::DaemonStart::Manual) if witness => {
+            "next: start the daemon on this node with `understudy daemon`; then "
+        }
+        Some(node::DaemonStart::Manual) => {
+            "next: start the daemon on both machines with `understudy daemon`; then "
+        }
+        _ => "next: ",
     };
     if witness && has_other_nodes {
         format!(
@@ -509,8 +513,7 @@ fn format_replace_response(response: &NodeReplaceResponse) -> Vec<String> {
     }
     if !response.dry_run {
         lines.push(format!(
-            "on the new server: install understudy, copy this node's configuration to it, and \
-             start the daemon as {name}"
+            "next: run `understudy invite` here, then `understudy join` on the new {name}"
         ));
     }
     lines

@@ -164,10 +164,7 @@ fn stop_by_operator_is_a_warning() {
     }
     let (code, line) = cluster::plugin_line(&read(&status), Some("db"), now());
     assert_eq!(code, 1, "{line}");
-    assert!(
-        line.contains("stopped on all nodes by an operator"),
-        "{line}"
-    );
+    assert!(line.contains("is stopped on all nodes"), "{line}");
 }
 
 #[test]

@@ -119,7 +119,7 @@ pub fn template_for(case: Case) -> MessageTemplate {
         Case::PeerStopped => (
             Warning,
             "peer_stopped",
-            "{module} is running on {node}{since}{before}. An operator has stopped it on {peer}.",
+            "{module} is running on {node}{since}{before}. It is stopped on {peer}.",
             "{lost}",
             "There is no second copy. When {peer} is ready to rejoin, run `understudy start \
              {module} --node {peer}`.",
@@ -286,7 +286,7 @@ pub fn template_for(case: Case) -> MessageTemplate {
         Case::Stopped => (
             Warning,
             "stopped",
-            "{module} has been stopped on all nodes by an operator.",
+            "{module} is stopped on all nodes.",
             "{complete}",
             "To start it, run `understudy start {module}`.",
         ),
@@ -339,11 +339,11 @@ pub fn template_for(case: Case) -> MessageTemplate {
         Case::FirstStart => (
             Critical,
             "first_start",
-            "{module} has never run, because no node has been chosen as the source of the \
-             initial data.",
+            "{module} cannot start, because no reachable node has a replica of it.",
             "",
-            "Run `understudy promote {module} --accept first` on the node that has the correct \
-             data. The other node's directory becomes a copy of it.",
+            "If {module} has run before, bring back the node that has its data. If it is new, run \
+             `understudy promote {module} --accept first` on the node that has the correct data; \
+             the other node's directory becomes a copy of it.",
         ),
         Case::Outdated => (
             Critical,

@@ -58,7 +58,9 @@ impl InvitationEvent {
             InvitationEvent::WrongCode { from, remaining } => Some((
                 "wrong_code",
                 *from,
-                format!("wrong code from {from}; the invitation closes after {remaining} more"),
+                format!(
+                    "wrong code from {from}; the invitation closes after {remaining} more attempts"
+                ),
             )),
             InvitationEvent::Refused { from, reason } => Some((
                 "refused",

@@ -190,12 +190,10 @@ pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> Engine
                 "{count} differences were found, and verify cannot determine which copy is correct"
             ),
             format!(
-                "inspect {inspect}, then run `{}` with the node that has the correct data",
-                subject.command(&format!(
-                    "--repair --source {}|{}",
-                    subject.source(Side::Primary),
-                    subject.source(Side::Secondary)
-                )),
+                "inspect {inspect}, then run `{}`, where NODE is the one with the correct data ({} or {})",
+                subject.command("--repair --source NODE"),
+                subject.source(Side::Primary),
+                subject.source(Side::Secondary)
             ),
         ),
         Some(0) if status.conflict_copies.is_empty() => (

@@ -280,7 +280,7 @@ impl Mirror {
             CheckEvent::Passed { name } => {
                 self.status_store.note(
                     &self.module.name,
-                    &format!("check {name} passes again"),
+                    &format!("check {name} passes"),
                     "check_passed",
                 );
             }

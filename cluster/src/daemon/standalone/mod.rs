@@ -202,7 +202,7 @@ impl Standalone {
             }
             CheckEvent::Passed { name } => self.status_store.note(
                 &self.module.name,
-                &format!("check {name} passes again"),
+                &format!("check {name} passes"),
                 "check_passed",
             ),
             CheckEvent::WaitCleared => self.feed(ServiceEvent::WaitCleared),
