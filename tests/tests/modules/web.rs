@@ -86,7 +86,7 @@ fn test_web_module(
         rig.signal("STOP", &rig.processes(process));
         rig.call("check-http")
             .assert_failure()
-            .assert_contains("within 1 s");
+            .assert_contains("timeout: 1 s");
         rig.force_stop().assert_success();
         rig.assert_not_running(process);
         fs::write(&file, "nonsense\n").unwrap();
