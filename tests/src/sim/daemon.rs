@@ -9,7 +9,7 @@ use super::quorum_host::MODULE;
 use super::world::World;
 use cluster::controller::{Controller, Effect, Input, Promotion, Stored};
 use cluster::failover::{AdvertisedState, Command, Event, Machine, Phase, Step};
-use cluster::heartbeat::{PeerChange as Heard, PeerMonitor, Presence};
+use cluster::heartbeat::{PeerChange, PeerMonitor, Presence};
 use cluster::quorum::witness::{Reply, WitnessRequest};
 use cluster::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, LeadDecision,
@@ -216,13 +216,13 @@ impl World {
         self.drive(node, Input::Tick);
     }
 
-    fn apply_peer_changes(&mut self, node: usize, changes: Vec<Heard>) {
+    fn apply_peer_changes(&mut self, node: usize, changes: Vec<PeerChange>) {
         for change in changes {
             let Some(daemon) = &mut self.hosts[node].daemon else {
                 return;
             };
             match change {
-                Heard::Presence(presence)
+                PeerChange::Presence(presence)
                     if presence != Presence::Reachable || daemon.has_current_peer_state() =>
                 {
                     self.drive(node, Input::Event(Event::Presence(presence)))

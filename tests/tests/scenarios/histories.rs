@@ -1,4 +1,4 @@
-//! Runs random fault histories on a pair; see `tests::run_history`.
+//! Runs random fault histories on a pair; see `tests::history`.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
